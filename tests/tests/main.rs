@@ -56,6 +56,7 @@ mod nat_without_hub;
 mod neighbours;
 mod netkit;
 mod networks;
+mod on_demand;
 mod overlay;
 mod ovs;
 mod password;

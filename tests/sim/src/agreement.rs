@@ -59,6 +59,9 @@ impl World<Daemon> {
         let up = self.running_nodes();
         for &from in &up {
             for &to in up.iter().filter(|to| **to != from) {
+                if self.is_on_demand(from, to) && self.nodes[from].mesh().connection_to(name(to)).is_none() {
+                    continue;
+                }
                 let via = self.nodes[from]
                     .mesh()
                     .unicast_next_hop(name(to))

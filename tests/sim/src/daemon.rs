@@ -321,6 +321,7 @@ impl World<Daemon> {
                 has_sleeve: true,
                 has_aes: true,
                 sleeve_enforces_mtu: false,
+                trusted_subnets: Default::default(),
                 mtu: Mtu::auto(
                     Some((INTERFACE_MTU.into(), "eth0")),
                     Headers { ipv6: false, sealed },

@@ -2,6 +2,7 @@
 
 mod nat;
 mod net;
+mod on_demand;
 mod sessions;
 
 use std::time::Duration;

@@ -13,12 +13,13 @@ use crate::terminal::{Format, Terminal};
 use crate::{Env, Failure, Outcome, out};
 
 /// Signs of the matrix, by the kind of the path.
-const SIGNS: [(PathKind, char); 6] = [
+const SIGNS: [(PathKind, char); 7] = [
     (PathKind::SameHost, '·'),
     (PathKind::Bypass, 'B'),
     (PathKind::Stack, 'K'),
     (PathKind::Sleeve, 's'),
     (PathKind::Relayed, 'r'),
+    (PathKind::Idle, '-'),
     (PathKind::Down, 'X'),
 ];
 /// Maximum length of a host's name in the matrix, in characters.
@@ -112,5 +113,5 @@ fn matrix(view: &ClusterView) -> String {
         }
         text.push('\n');
     }
-    text + "  B fast path, bypass   K fast path, via the stack\n  s sleeve   r relayed   X down   ? no answer\n"
+    text + "  B fast path, bypass   K fast path, via the stack\n  s sleeve   r relayed   - idle   X down   ? no answer\n"
 }

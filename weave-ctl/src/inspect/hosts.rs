@@ -17,6 +17,7 @@ use crate::{Env, Outcome, note};
     fastdp      direct, in the kernel\n  \
     sleeve      direct, through the daemons (sleeve/tcp if UDP is blocked)\n  \
     via HOST    relayed by another host\n  \
+    idle        reachable in a large cluster; the next packet opens a path\n  \
     blocked     connected, but container traffic does not pass\n  \
     down        not reachable\n\n\
     'weave ping HOST' explains a path; 'weave status paths' lists the others.\n\n\
@@ -34,7 +35,7 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     let report = within(READ_TIMEOUT, client.report()).await?;
     let mut rows = hosts::list(&report, &ClusterView::default());
     // Only neighbours announce their version. The others have to be asked, which needs more privileges.
-    if !report.router.indirect_peers.is_empty() {
+    if !report.router.indirect_peers.is_empty() || !report.router.idle_peers.is_empty() {
         match query_cluster(&client, Wanted::default()).await {
             Ok(view) => rows = hosts::list(&report, &view),
             Err(failure) => note(&format!(
@@ -70,7 +71,7 @@ fn severity(row: &Row) -> Severity {
     match row.path {
         Path::Blocked | Path::Down => Severity::Problem,
         Path::Relayed | Path::SleeveOverTcp => Severity::Warning,
-        Path::ThisHost | Path::Fastdp | Path::Sleeve | Path::Excluded => Severity::Note,
+        Path::ThisHost | Path::Fastdp | Path::Sleeve | Path::Idle | Path::Excluded => Severity::Note,
     }
 }
 
@@ -95,6 +96,7 @@ fn path_cells(row: &Row) -> [String; 6] {
         Path::Sleeve => "sleeve",
         Path::SleeveOverTcp => "sleeve/tcp",
         Path::Relayed => &format!("via {}", or_dash(row.via.as_ref())),
+        Path::Idle => "idle",
         Path::Blocked => "blocked",
         Path::Down => &format!(
             "down {}",

@@ -95,7 +95,7 @@ impl Picture {
         };
         let view = &self.view;
         let hosts = view.hosts.iter().map(|host| {
-            json!({"name": host.name, "peer": host.peer, "share": host.share, "links": host.links, "relays": host.relays, "findings": host.findings})
+            json!({"name": host.name, "peer": host.peer, "share": host.share, "links": host.links, "has_idle_peers": host.has_idle_peers, "relays": host.relays, "findings": host.findings})
         });
         json!({
             "time": std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),

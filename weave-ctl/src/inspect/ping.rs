@@ -1,5 +1,6 @@
 //! `weave ping`: its arguments, output and exit status.
 
+mod idle;
 mod trace;
 
 use futures_util::{StreamExt as _, stream};
@@ -100,8 +101,12 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     let (to, port) = args.to;
     let to = names::canonical(&to, &view, env).await;
     let later = LaterView::default();
+    let pairs = Trace::new(&client, &view, &later).pairs(&from, &to);
+    if let Ok(pairs) = &pairs {
+        view = idle::open_paths(&client, view, wanted, pairs).await?;
+    }
     let trace = Trace::new(&client, &view, &later);
-    let mut results = match trace.pairs(&from, &to) {
+    let mut results = match pairs {
         Ok(pairs) => stream::iter(pairs)
             .map(|pair| trace.clone().attempt(pair, port))
             .buffered(CONCURRENCY)

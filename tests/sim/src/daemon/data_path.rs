@@ -91,6 +91,13 @@ impl World<Daemon> {
         (!host.launch.has_fast_path || self.next_hop(from, to).is_some_and(agrees)).then_some(overlay)
     }
 
+    /// Returns whether the next frame from one host to another has to open a path.
+    #[must_use]
+    pub fn is_on_demand(&self, from: usize, to: usize) -> bool {
+        let tables = &self.nodes[from].data_path.sleeve.tables;
+        tables.on_demand.contains(&name(to))
+    }
+
     /// Returns whether a host has the key under which another sends it frames; `None` unless that key is from an
     /// exchange between the two.
     #[must_use]

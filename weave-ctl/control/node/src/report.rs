@@ -103,6 +103,7 @@ impl Sources<'_> {
                 protocol_max_version: if ours.is_some() { KEYS } else { CLASSIC },
                 connections,
                 indirect_peers,
+                idle_peers: self.idle_peers(mesh),
                 broadcast_routes: broadcast_routes.collect(),
                 ..self.router(mesh, detail)
             },

@@ -36,6 +36,8 @@ pub enum PathInput {
     Stream { peer: PeerName, is_open: bool },
     /// Frames since the previous sample, at most [`SAMPLE_INTERVAL`] after one was sent. Idle peers are left out.
     Traffic(Vec<TrafficSample>),
+    /// Sleeve has a frame for a peer in [`sleeve::Tables::on_demand`].
+    Demand(PeerName),
     /// The underlay route of [`KernelCommand::Open`] is new or has changed.
     Route(SessionId, UnderlayRoute),
     /// There is no such route; the text says why.

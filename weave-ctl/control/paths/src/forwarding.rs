@@ -92,6 +92,10 @@ pub struct View {
     /// Peers that are no longer connected to this host, but whose last topology record still lists that connection.
     /// Most likely their daemon is dead and their kernel still forwards.
     pub orphans: BTreeSet<PeerName>,
+    /// Reachable peers whose path opens at the first frame, which sleeve has to see.
+    pub on_demand: BTreeSet<PeerName>,
+    /// Overlay MTU of this host, in bytes.
+    pub mtu: u32,
 }
 
 impl View {
@@ -128,6 +132,13 @@ impl RetainedNextHop {
             hop,
             until: now + RETENTION,
             yields_at: None,
+        }
+    }
+
+    fn straggling(hop: NextHop, now: Now) -> Self {
+        Self {
+            until: now + STRAGGLING,
+            ..Self::new(hop, now)
         }
     }
 }
@@ -182,6 +193,18 @@ impl Forwarding {
         self.retained.remove(&id);
     }
 
+    /// Stops using the next hop to a peer whose session has been released. Its packets are still accepted for a while.
+    pub fn release(&mut self, now: Now, peer: PeerName) {
+        let Some(id) = self.short_ids.get(&peer) else {
+            return;
+        };
+        let retained = self.retained.remove(id).map(|retained| retained.hop);
+        let hop = self.usable.remove(id).or(retained);
+        if let Some(hop) = hop.filter(survives_daemon) {
+            self.replaced.insert(*id, RetainedNextHop::straggling(hop, now));
+        }
+    }
+
     /// Time at which the next retained next hop expires.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Now> {
@@ -218,19 +241,20 @@ impl Forwarding {
             .filter(|(id, hop)| hop.via == **id && survives_daemon(hop));
         for (id, hop) in direct.filter(|(id, _)| routed.contains(id) && !orphans.contains(id)) {
             if tables.peers.get(id).is_some_and(|new| new.via != *id) {
-                let until = now + STRAGGLING;
-                self.replaced.insert(
-                    *id,
-                    RetainedNextHop {
-                        until,
-                        ..RetainedNextHop::new(*hop, now)
-                    },
-                );
+                self.replaced.insert(*id, RetainedNextHop::straggling(*hop, now));
             }
         }
         self.replaced.retain(|_, replaced| replaced.until > now);
         // An orphan that was reached directly counts as vanished, even if a relay offers a route.
         self.retain_vanished(now, view, &routed.difference(&orphans).copied().collect());
+        for id in view.on_demand.iter().filter_map(|name| view.peers.get(name)) {
+            let path = SleevePath {
+                mtu: view.mtu,
+                usable: true,
+            };
+            let hop = sleeve_next_hop(&path, *id);
+            tables.peers.insert(id.get().into(), hop.unwrap_or_default());
+        }
         for (id, retained) in &self.retained {
             tables.peers.insert(*id, retained.hop);
         }
@@ -333,9 +357,11 @@ impl Forwarding {
                 .collect();
             if origin == view.own_id {
                 // A vanished neighbour still receives this host's broadcasts: no other peer relays them, and
-                // the neighbour does not send them back.
-                let is_vanished_neighbour =
-                    |id: &u32, retained: &RetainedNextHop| retained.hop.via == *id && !routed.contains(id);
+                // the neighbour does not send them back. A peer whose path is yet to open gets them along the tree.
+                let on_tree = BTreeSet::from_iter(view.on_demand.iter().filter_map(short_id_of));
+                let is_vanished_neighbour = |id: &u32, retained: &RetainedNextHop| {
+                    retained.hop.via == *id && !routed.contains(id) && !on_tree.contains(id)
+                };
                 let retained = self
                     .retained
                     .iter()

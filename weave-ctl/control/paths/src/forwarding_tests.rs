@@ -38,6 +38,8 @@ fn tree(from: u64, to: &[u64]) -> Tree {
 fn view() -> View {
     View {
         own_id: 101,
+        on_demand: BTreeSet::new(),
+        mtu: 1416,
         own_name: Some(name(1)),
         peers: [
             (name(2), ShortId::new(102).unwrap()),

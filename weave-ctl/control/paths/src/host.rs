@@ -11,6 +11,7 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use crate::clock::Clock;
+use crate::demand::Demand;
 use crate::gatherer::CandidateGatherer;
 use crate::key_exchange::{Credentials, Parameters};
 use crate::{Config, KernelCommand, PathCommand, PathOutput, SessionId, SleeveCommand};
@@ -29,6 +30,9 @@ pub(crate) struct Host {
     pub(crate) secrets: SecretSource,
     /// Whether frames for peers without a connection go in their sessions, and not from neighbour to neighbour.
     pub(crate) is_end_to_end: bool,
+    pub(crate) demand: Demand,
+    /// Peers whose sessions have been released since the last flush.
+    pub(crate) released: Vec<PeerName>,
     /// The peer of each session and connection.
     pub(crate) owners: BTreeMap<SessionId, PeerName>,
     /// Peers that sleeve reaches directly, and that can therefore relay, with their round trips.
@@ -52,6 +56,8 @@ impl Host {
             gatherer,
             secrets,
             is_end_to_end: false,
+            demand: Demand::default(),
+            released: Vec::new(),
             owners: BTreeMap::new(),
             relays: BTreeMap::new(),
             suspect_relays: BTreeSet::new(),
@@ -66,6 +72,17 @@ impl Host {
     /// Returns the overlay MTU, in bytes.
     pub(crate) fn mtu(&self) -> u16 {
         u16::try_from(self.config.mtu.bytes()).unwrap_or(u16::MAX)
+    }
+
+    /// Returns whether this host needs a session with a peer that has no connection. The mesh may be waiting for hole punching.
+    pub(crate) fn wants_session(&self, mesh: &Mesh, peer: PeerName) -> bool {
+        if !mesh.is_partial() {
+            return true;
+        }
+        if self.demand.contains(peer) {
+            return self.demand.may_relay(peer);
+        }
+        mesh.wants_connection(peer)
     }
 
     pub(crate) fn kernel(&mut self, command: KernelCommand) {

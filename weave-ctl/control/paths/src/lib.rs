@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `peer` | owns the session and the table, and fills that with addresses, tunnels and relays |
 //! | `prober` | tests every path in the same way, and searches its MTU |
+//! | `demand` | knows the peers for which this host has frames |
 //! | `ranking` | chooses among the paths that work |
 //! | [`key_exchange`] | TLS 1.3 in the mesh's messages, over any route |
 //! | [`forwarding`] | the contents of the kernel's maps, which outlast a peer's daemon |
@@ -28,9 +29,13 @@
 //! **Relays.** With encryption, every peer is a next hop of its own, and each host sends its floods to all peers itself. A relay
 //! only passes on *fragments* of sleeve's packets, which it cannot read. Without encryption, or with Weave Net in the cluster,
 //! frames follow the mesh's routes from neighbour to neighbour, and the relay's BPF programs rewrite the outer addresses.
+//!
+//! **Partial mesh.** In a large cluster only neighbours have lasting paths, and floods follow the mesh's trees. The next hop of any
+//! other peer is sleeve, which holds the first frames until the pair has a path. The pair gives that up when it is idle.
 
 mod adjacency;
 mod clock;
+mod demand;
 pub mod esp;
 mod events;
 pub mod feature;
@@ -51,6 +56,7 @@ mod tables;
 pub mod weave_net;
 
 pub use adjacency::PathStatus;
+pub use demand::IDLE_TIMEOUT;
 pub use events::{
     KernelCommand, NewPath, PathCommand, PathInput, PathOutput, Protection, SAMPLE_INTERVAL, SendError,
     SessionId, SleeveCommand, TrafficSample, TrafficSource, UnderlayRoute,

@@ -28,6 +28,10 @@ pub enum Message {
     StreamRequest,
     /// The other end accepts one stream with this ticket.
     StreamTicket(u64),
+    /// The sender has no use for the session.
+    Idle,
+    /// The sender has no session, and wants none.
+    Released,
 }
 
 impl Message {

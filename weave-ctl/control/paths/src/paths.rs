@@ -23,8 +23,10 @@ use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
 use weave_types::path_table::{PathEntry, RelayReason};
 use weave_types::socket_address::is_private;
+use weave_types::trusted::TrustedSubnets;
 
 use crate::clock::Clock;
+use crate::demand::Need;
 use crate::forwarding::Forwarding;
 use crate::gatherer::CandidateGatherer;
 use crate::host::{Context, Host};
@@ -51,6 +53,8 @@ pub struct Config {
     pub port: u16,
     /// Whether this host has a password or a key.
     pub is_encrypted: bool,
+    /// Subnets in which frames need no encryption all the same.
+    pub trusted_subnets: TrustedSubnets,
     /// Reason why this host has no fast path.
     pub no_fastdp: Option<Fallback>,
     pub has_sleeve: bool,
@@ -178,6 +182,16 @@ impl Paths {
         }
     }
 
+    /// Returns whether a peer has no path until the next frame, as the mesh is partial.
+    #[must_use]
+    pub fn is_idle(&self, mesh: &Mesh, peer: PeerName) -> bool {
+        let has_session = self.peers.get(&peer).is_some_and(|peer| peer.has_session());
+        mesh.is_partial()
+            && mesh.connection_to(peer).is_none()
+            && !self.host.demand.contains(peer)
+            && !has_session
+    }
+
     fn reachable(&self, peer: PeerName) -> Option<&Peer> {
         self.peers
             .get(&peer)
@@ -241,6 +255,7 @@ impl Paths {
         let timers = [
             self.timers.first().map(|(at, _)| *at),
             self.forwarding.next_deadline(),
+            self.host.demand.next_deadline(),
             self.weave_net.next_deadline(),
         ];
         timers.into_iter().flatten().min()
@@ -325,7 +340,13 @@ impl Paths {
     pub fn on_message(&mut self, now: Now, mesh: &Mesh, from: PeerName, message: Message) {
         if self.host.config.is_encrypted && from != self.host.config.name {
             self.ensure(now, from, Privacy::Encrypted);
-            self.drive(now, mesh, from, |peer, cx| peer.on_unicast(cx, message));
+            let is_routed = self.is_routed(mesh, from);
+            self.drive(now, mesh, from, |peer, cx| {
+                if is_routed {
+                    peer.set_reachable(now);
+                }
+                peer.on_unicast(cx, message);
+            });
         }
     }
 
@@ -351,9 +372,13 @@ impl Paths {
                         TrafficSource::Kernel(id) => mesh.short_id_owner(id),
                         TrafficSource::Sleeve(name) => Some(name),
                     };
+                    if let Some(name) = name.filter(|_| sample.sent_packets > 0) {
+                        self.on_frames(now, mesh, name);
+                    }
                     self.dispatch(now, mesh, name, PathInput::Traffic(vec![sample]));
                 }
             }
+            PathInput::Demand(name) => self.on_frames(now, mesh, name),
             PathInput::Heartbeat(heartbeat) => {
                 let name = ShortId::new(heartbeat.src.into()).and_then(|id| mesh.short_id_owner(id));
                 self.dispatch(now, mesh, name, input);
@@ -373,6 +398,27 @@ impl Paths {
                 _ => self.dispatch(now, mesh, self.owner(id), input),
             },
         }
+    }
+
+    /// Notes that this host has frames for a peer, and opens a path unless there is one.
+    fn on_frames(&mut self, now: Now, mesh: &Mesh, name: PeerName) {
+        if self.host.demand.refresh(now, name) || mesh.peer(name).is_none() {
+            return;
+        }
+        let config = &self.host.config;
+        let is_trusted = |address: &SocketAddr| config.trusted_subnets.contains(address.ip());
+        let may_be_plain = !config.is_encrypted || mesh.addresses_of(name).iter().any(is_trusted);
+        if may_be_plain && mesh.connection_to(name).is_some() {
+            // Floods would keep every connection of their tree. If this one is closed, the next frame has it dialled again.
+            return;
+        }
+        let need = if may_be_plain {
+            Need::Connection
+        } else {
+            Need::Session
+        };
+        self.host.demand.insert(now, name, need);
+        self.host.is_stale |= mesh.is_partial();
     }
 
     fn dispatch(&mut self, now: Now, mesh: &Mesh, name: Option<PeerName>, input: PathInput) {
@@ -395,7 +441,10 @@ impl Paths {
             PathInput::Route(id, route) => peer.on_route(now, id, Ok(route)),
             PathInput::NoRoute(id, why) => peer.on_route(now, id, Err(why)),
             PathInput::Tunnel(id, event) => peer.on_tunnel(now, id, event),
-            PathInput::Sleeve(..) | PathInput::Addresses(_) | PathInput::WeaveNetTunnel(..) => {}
+            PathInput::Sleeve(..)
+            | PathInput::Addresses(_)
+            | PathInput::Demand(_)
+            | PathInput::WeaveNetTunnel(..) => {}
         });
     }
 
@@ -406,6 +455,7 @@ impl Paths {
             self.drive(now, mesh, name, |_, _| {});
         }
         self.with_weave_net(|adapter| adapter.tick(now, mesh));
+        self.host.is_stale |= self.host.demand.expire(now, mesh) && mesh.is_partial();
         self.host.is_stale |= self.forwarding.next_deadline().is_some_and(|at| at <= now);
     }
 
@@ -417,6 +467,9 @@ impl Paths {
         for relay in std::mem::take(&mut self.host.suspect_relays) {
             self.drive(now, mesh, relay, |peer, _| peer.prober.check_in_use(now));
         }
+        for (peer, is_needed) in self.host.demand.take_connection_changes() {
+            mesh.set_needed(now, peer, is_needed);
+        }
         if !self.host.is_stale {
             return;
         }
@@ -426,6 +479,9 @@ impl Paths {
         self.gather_addresses(now, mesh);
         self.follow_topology(now, mesh);
         self.host.is_stale = false;
+        for peer in std::mem::take(&mut self.host.released) {
+            self.forwarding.release(now, peer);
+        }
 
         let floods = mesh.broadcast_routes();
         let reachable = self.peers.iter().filter(|(_, peer)| peer.is_reachable());
@@ -482,13 +538,16 @@ impl Paths {
         }
     }
 
-    /// Gives each peer that the mesh reaches a session, and ends those of the others.
+    /// Returns whether a peer can have a session without a connection.
+    fn is_routed(&self, mesh: &Mesh, peer: PeerName) -> bool {
+        self.host.is_end_to_end && mesh.unicast_next_hop(peer).is_some()
+    }
+
+    /// Gives a session to each peer that the mesh reaches and that needs one, and ends those of unreachable peers.
     fn follow_topology(&mut self, now: Now, mesh: &Mesh) {
-        let mut routed = BTreeSet::new();
         if self.host.is_end_to_end {
             for (to, via) in mesh.unicast_routes().filter_map(|(to, via)| Some((to, via?))) {
-                routed.insert(to);
-                if to != via {
+                if to != via && self.host.wants_session(mesh, to) {
                     self.ensure(now, to, Privacy::Encrypted);
                 }
             }
@@ -498,8 +557,9 @@ impl Paths {
             .iter()
             .filter(|(name, peer)| peer.depends_on_topology(now, mesh.short_id_of(**name)));
         for name in Vec::from_iter(affected.map(|(name, _)| *name)) {
+            let is_routed = self.is_routed(mesh, name);
             self.drive(now, mesh, name, |peer, cx| {
-                if peer.has_connection() || routed.contains(&name) {
+                if peer.has_connection() || is_routed {
                     peer.set_reachable(now);
                 } else {
                     peer.set_unreachable(cx);
@@ -550,6 +610,9 @@ impl Paths {
             return self.forget(name);
         }
         peer.advance(&mut cx);
+        if peer.is_spent(&cx) {
+            return self.forget(name);
+        }
         if let Some(at) = std::mem::replace(&mut peer.deadline, cx.clock.deadline) {
             self.timers.remove(&(at, name));
         }

@@ -1,6 +1,6 @@
 //! Forwarding tables of both overlays, from the routes of the mesh and the paths to the peers.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 
 use weave_mesh::core::Mesh;
@@ -57,21 +57,45 @@ impl Sources<'_> {
             overlays: self.by_name(|one| one.overlay),
             floods,
             orphans: orphans.map(|peer| peer.name).collect(),
+            on_demand: BTreeSet::new(),
+            mtu: self.host.mtu().into(),
         };
         if self.host.is_end_to_end {
-            self.bypass_relays(&mut view);
+            if !mesh.is_partial() {
+                self.flood_directly(&mut view);
+            }
+            // Each peer is a next hop of its own, so that no host passes on a unicast that it can read.
+            for (to, via) in &mut view.routes {
+                *via = *to;
+            }
+        }
+        if mesh.is_partial() && self.host.config.has_sleeve {
+            // The mesh's routes include a new connection only after both ends have gossiped it.
+            for peer in view.overlays.keys() {
+                view.routes.insert(*peer, *peer);
+            }
+            view.on_demand = self.on_demand(&view);
         }
         view
     }
 
-    /// Makes each indirect peer a next hop of its own, so that no host passes on frames that it can read. Each host then sends
-    /// its floods to all peers itself.
-    fn bypass_relays(&self, view: &mut View) {
-        let mut reached = Vec::new();
-        for (to, via) in view.routes.iter_mut().filter(|(to, via)| to != via) {
-            *via = *to;
-            reached.extend(view.overlays.get(to).map(|_| *to));
+    /// Returns the peers that have no path yet, and those whose frames a neighbour would relay without need.
+    fn on_demand(&self, view: &View) -> BTreeSet<PeerName> {
+        let mut peers = BTreeSet::new();
+        for (to, via) in &view.routes {
+            let avoids_relay = to != via && !self.host.demand.may_relay(*to);
+            if avoids_relay || !view.overlays.contains_key(via) {
+                peers.insert(*to);
+            }
         }
+        peers
+    }
+
+    /// Has each host send its floods to all peers itself, so that relays cannot read them.
+    fn flood_directly(&self, view: &mut View) {
+        let indirect = view.routes.iter().filter(|(to, via)| to != via);
+        let mut reached = Vec::from_iter(indirect.map(|(to, _)| *to));
+        reached.retain(|to| view.overlays.contains_key(to));
         for (origin, tree) in &mut view.floods {
             if *origin == self.host.config.name {
                 tree.to.append(&mut reached)
@@ -130,11 +154,13 @@ impl Sources<'_> {
             mtu: self.host.mtu(),
             by_id: ids.iter().map(|(name, id)| (*id, *name)).collect(),
             ids,
+            on_demand: view.on_demand.iter().copied().collect(),
             relays: relays.collect(),
             known: self.mesh.peers().map(|peer| peer.name).collect(),
             unicast: view
                 .routes
                 .iter()
+                .filter(|(to, _)| !view.on_demand.contains(to))
                 .filter_map(|(to, via)| Some((*to, *hops.get(via)?)))
                 .collect(),
             floods: view

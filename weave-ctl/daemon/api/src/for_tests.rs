@@ -56,6 +56,7 @@ pub fn config() -> Config {
             rekey_after: Duration::from_secs(3600),
             has_aes: false,
             sleeve_enforces_mtu: false,
+            trusted_subnets: Default::default(),
             mtu: Mtu::fixed(1376),
             inherited: BTreeMap::new(),
         },

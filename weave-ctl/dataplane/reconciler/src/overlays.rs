@@ -411,6 +411,7 @@ async fn start_sleeve(
         Some(_) => (Some(std::net::Ipv4Addr::LOCALHOST.into()), 0),
         None => (config.options.host, config.options.port),
     };
+    let for_demand = node.clone();
     let engine = Engine::start(
         engine::Config {
             own_name: config.name,
@@ -423,6 +424,7 @@ async fn start_sleeve(
         },
         Arc::new(move |conn, arrived| node.offer(Input::Path(PathInput::Sleeve(conn, arrived)))),
     )?;
+    engine.on_demand(move |peer| for_demand.offer(Input::Path(PathInput::Demand(peer))));
     add_tap_port(config, engine.ifindex(), fastdp, nl, bridge).await?;
     Ok(Sleeve(Arc::new(RwLock::new(engine))))
 }

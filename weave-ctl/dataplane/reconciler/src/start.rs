@@ -151,6 +151,7 @@ impl Guarded {
             name: config.name,
             port: config.options.port,
             is_encrypted: config.is_encrypted,
+            trusted_subnets: config.trusted_subnets.clone(),
             no_fastdp: overlays.fastdp.is_err().then_some(if config.options.no_fastdp {
                 Fallback::Disabled
             } else {

@@ -226,9 +226,12 @@ pub struct Router {
     /// Extension: peers with the name of this peer, seen within the last ten minutes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub collisions: Vec<Collision>,
-    /// Extension: peers that are reachable without a TCP connection.
+    /// Extension: peers that are reachable without a TCP connection, and not idle.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub indirect_peers: Vec<IndirectPeer>,
+    /// Extension: names of the reachable peers of a partial mesh that get a path at their next packet.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub idle_peers: BTreeSet<String>,
     /// Extension: all paths to each weave peer, as at `/v1/paths`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paths: Vec<v1::paths::PathTable>,

@@ -149,7 +149,7 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
                 Some(_) => sealed.entry(Some(reason)).or_default().push(line),
                 None => cut_off.push((&peer.name, format!("{line}: {reason}"))),
             }
-        } else if !neighbours.contains(peer.name.as_str()) {
+        } else if !neighbours.contains(peer.name.as_str()) && !router.idle_peers.contains(&peer.name) {
             let next_hop = via
                 .get(peer.name.as_str())
                 .map(|via| view.names.display(via))

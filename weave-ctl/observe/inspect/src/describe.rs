@@ -60,6 +60,7 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             .chain(router.indirect_peers.iter().map(indirect_link))
             .collect(),
         relays: relays(report),
+        has_idle_peers: !router.idle_peers.is_empty(),
         exported: report
             .services
             .iter()
@@ -164,7 +165,7 @@ pub(crate) fn relays(report: &Report) -> BTreeMap<String, String> {
     let router = &report.router;
     let mut relays = BTreeMap::new();
     for route in &router.unicast_routes {
-        if route.via != route.dest && route.dest != router.name {
+        if route.via != route.dest && route.dest != router.name && !router.idle_peers.contains(&route.dest) {
             relays.insert(route.dest.clone(), route.via.clone());
         }
     }

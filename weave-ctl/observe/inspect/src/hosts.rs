@@ -20,6 +20,8 @@ pub enum Path {
     Sleeve,
     SleeveOverTcp,
     Relayed,
+    /// The cluster is large, and the next packet opens a path.
+    Idle,
     /// The hosts are connected, but container traffic does not pass.
     Blocked,
     #[default]
@@ -125,6 +127,9 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
     }
     if router.peers.iter().any(|present| present.name == peer) {
         row.path = Path::Blocked;
+    }
+    if router.idle_peers.contains(peer) {
+        row.path = Path::Idle;
     }
     if let Some(host) = view.hosts.iter().find(|host| host.peer == peer) {
         row.version = Some(host.version.clone());

@@ -16,6 +16,7 @@ use weave_api_types::Report;
 use weave_node::unicast::MAX_MESSAGE;
 use weave_node::{Detail, Input, RequestError};
 use weave_node_handle::NodeHandle;
+use weave_paths::PathInput;
 use weave_policy::world::World;
 use weave_reconciler::HostHandle;
 use weave_types::name::PeerName;
@@ -258,6 +259,10 @@ impl Inspector {
             }
             Request::Probe(..) if !self.allows(asker) => {
                 serde_json::to_value(Outcome::Failed(NOT_ALLOWED.to_owned()))
+            }
+            Request::Probe(_, probe) if let Test::OpenPath(peer) = probe.test => {
+                self.0.node.tell(Input::Path(PathInput::Demand(peer))).await;
+                serde_json::to_value(Outcome::Opening)
             }
             Request::Probe(_, probe) => {
                 let world = world(&self.0.node).await?;

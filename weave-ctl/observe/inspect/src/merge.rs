@@ -213,6 +213,7 @@ impl ClusterView {
             _ if from.peer == to => PathKind::SameHost,
             _ if from.relays.contains_key(to) => PathKind::Relayed,
             Some(link) => link.path,
+            None if from.has_idle_peers && self.hosts.iter().any(|host| host.peer == to) => PathKind::Idle,
             None => PathKind::Down,
         }
     }

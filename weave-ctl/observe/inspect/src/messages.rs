@@ -144,6 +144,8 @@ pub struct Host {
     pub containers: Vec<Container>,
     /// Paths to the peers that it reaches, by peer name.
     pub links: BTreeMap<String, Link>,
+    /// Whether the reachable peers that `links` lacks are idle. In a large cluster these are most.
+    pub has_idle_peers: bool,
     /// Next hop towards each peer that it reaches through another.
     pub relays: BTreeMap<String, String>,
     pub findings: Vec<Finding>,
@@ -172,6 +174,8 @@ pub enum PathKind {
     Stack,
     Sleeve,
     Relayed,
+    /// The next packet opens a path. No link has this kind.
+    Idle,
     Down,
     /// A kind that only a later version knows.
     #[default]
@@ -456,6 +460,9 @@ pub enum Test {
     SendLarge(IpAddr),
     /// Lists the sockets that listen for this IP protocol.
     Listeners(u8),
+    /// Has the host open its path to an idle peer, as a packet would. The probe's address does not matter.
+    #[schema(value_type = String)]
+    OpenPath(weave_types::name::PeerName),
 }
 
 /// Result of a [`Probe`].
@@ -482,6 +489,8 @@ pub enum Outcome {
     Unreachable(String),
     #[schema(value_type = Vec<String>)]
     Listeners(Vec<SocketAddr>),
+    /// The path is being opened.
+    Opening,
     /// The test could not be made.
     Failed(String),
 }

@@ -66,6 +66,7 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker)
             })
             .await?
         }
+        Test::OpenPath(_) => anyhow::bail!("only the daemon opens paths"),
         Test::SendLarge(to) => ns.run(move || echo(to, Size::PathMtu)).await?,
         Test::Listeners(protocol) => {
             ns.run(move || Ok(Outcome::Listeners(listeners(protocol))))

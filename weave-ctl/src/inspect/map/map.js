@@ -101,6 +101,8 @@ function hosts() {
   for (const host of data.hosts) {
     for (const to of nodes.values()) {
       if (to.id === host.peer) continue;
+      // Most pairs of a large cluster have no path, and need none.
+      if (host.has_idle_peers && !host.links[to.id] && data.hosts.some(other => other.peer === to.id)) continue;
       const link = host.links[to.id] ?? {}, via = nodes.get(host.relays[to.id]), from = nodes.get(host.peer);
       const path = via ? 'relayed' : rank.includes(link.path) ? link.path : 'down', id = [from.id, to.id].sort().join();
       const facts = [via ? `relayed by ${via.name}` : path === 'stack' ? 'fast path by the stack' : path];

@@ -81,6 +81,11 @@ pub(super) struct Pair {
 }
 
 impl Pair {
+    /// Returns the names of the client's host and the server's.
+    pub(super) fn hosts(&self) -> Option<[&str; 2]> {
+        Some([&self.client.host, &self.server.as_ref()?.host])
+    }
+
     /// Puts the addresses on a shared network first.
     fn new(client: &Container, server: Option<&Container>, mut targets: Vec<IpAddr>) -> Self {
         let Some(server) = server else {
@@ -186,6 +191,14 @@ impl<'a> Trace<'a> {
         let last = self.host_of(other)?;
         let peer = view.names().find(|(_, name)| *name == other.host);
         let (peer, name) = peer.ok_or_else(|| names::unknown(&other.host))?;
+        if view.path(first, peer) == PathKind::Idle {
+            let what = format!(
+                "{} has no path to {name} at present, and has not opened one",
+                first.name
+            );
+            let run = format!("run this command on {}", first.name);
+            return Err(Fault::new(Cause::NotTried, what, [run]));
+        }
         self.hops_both_ways(first, peer, last)?;
         let time = view
             .round_trip(first, peer)
@@ -496,6 +509,10 @@ impl<'a> Trace<'a> {
         let view = self.view;
         if first.peer == last {
             self.step("path", format!("within the host {}", first.name));
+        }
+        if view.path(first, last) == PathKind::Idle {
+            self.step("path", "idle; the first packet opens it".to_owned());
+            return Ok(());
         }
         if let Some(link) = first
             .links

@@ -85,6 +85,17 @@ impl World<Daemon> {
         number
     }
 
+    /// Sends a packet that gets no answer.
+    pub fn send_one_way(&mut self, from: usize, to: usize) {
+        // A reply that nobody has asked for, with a number that no ping has.
+        let ping = Ping {
+            number: 0,
+            sent_at: self.now,
+            request: Some(Path::Relay(from)),
+        };
+        self.forward(from, Frame::new(from, to, ETH_LEN + 84, Content::Ping(ping)));
+    }
+
     /// Returns the outcome of a ping; `None` while no reply has arrived.
     #[must_use]
     pub fn echo(&self, from: usize, number: usize) -> Option<Echo> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use weave_node::Input;
 use weave_paths::sleeve::headers::{ETH_LEN, RECORD_HEADER_LEN, packet_overhead};
@@ -9,6 +10,7 @@ use weave_paths::sleeve::{
     self, NextHop, PathEvent, PathState, Probe, Route, SleeveConnection, SpecialFrame, Tables, Transport,
 };
 use weave_paths::{PathInput, SessionId, SleeveCommand, TrafficSource};
+use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::packets::{Content, Frame, Packet, Wrapping};
@@ -23,6 +25,8 @@ const IP_TCP: usize = 54;
 const PROBE_LEN: usize = 16;
 /// Length of the observed address in a reply, in bytes.
 const OBSERVED_LEN: usize = 6;
+/// Time for which a frame waits for its path.
+const HOLD_TIME: Duration = Duration::from_secs(5);
 
 /// Session ID or name with which a packet begins, and its encryption.
 #[derive(Clone)]
@@ -101,6 +105,8 @@ impl Session {
 pub(super) struct Sleeve {
     pub sessions: BTreeMap<SessionId, Session>,
     pub tables: Box<Tables>,
+    /// Frames that wait for a path, with the times at which they are dropped.
+    held: Vec<(Now, Frame)>,
 }
 
 impl Sleeve {
@@ -153,7 +159,10 @@ impl World<Daemon> {
             }
             SleeveCommand::Expect(peer, ticket) => self.expect_stream(node, node_of(peer), ticket),
             SleeveCommand::CloseStream(peer) => self.close_stream(node, node_of(peer)),
-            SleeveCommand::Tables(tables) => sleeve.tables = tables,
+            SleeveCommand::Tables(tables) => {
+                sleeve.tables = tables;
+                self.send_held(node);
+            }
             SleeveCommand::ForgetPeer(_) => {}
         }
     }
@@ -207,9 +216,31 @@ impl World<Daemon> {
         self.log_unsent(node, frame, result);
     }
 
-    /// Sends a container's frame by sleeve's tables.
-    pub(super) fn send_by_sleeve(&mut self, node: usize, mut frame: Frame) -> Result<(), Dropped> {
+    /// Sends a container's frame by sleeve's tables, or holds it until its path is open.
+    pub(super) fn send_by_sleeve(&mut self, node: usize, frame: Frame) -> Result<(), Dropped> {
         self.check_threads(node)?;
+        let peer = name(frame.to);
+        if self.nodes[node].data_path.sleeve.tables.on_demand.contains(&peer) {
+            self.report(node, PathInput::Demand(peer));
+            let held = &mut self.nodes[node].data_path.sleeve.held;
+            held.push((self.now + HOLD_TIME, frame));
+            return Ok(());
+        }
+        self.send_to_next_hop(node, frame)
+    }
+
+    fn send_held(&mut self, node: usize) {
+        let now = self.now;
+        let Sleeve { tables, held, .. } = &mut self.nodes[node].data_path.sleeve;
+        held.retain(|(until, _)| now < *until);
+        let ready = held.extract_if(.., |(_, frame)| tables.unicast.contains_key(&name(frame.to)));
+        for (_, frame) in Vec::from_iter(ready) {
+            let result = self.send_to_next_hop(node, frame);
+            self.log_unsent(node, frame, result);
+        }
+    }
+
+    fn send_to_next_hop(&mut self, node: usize, mut frame: Frame) -> Result<(), Dropped> {
         let id = match self.nodes[node]
             .data_path
             .sleeve

@@ -35,12 +35,15 @@ impl Sources<'_> {
         tables
     }
 
-    /// Describes the peers that have a route or a connection over UDP, but no TCP connection.
+    pub(super) fn idle_peers(&self, mesh: &Mesh) -> BTreeSet<String> {
+        let idle = routed(mesh).filter(|peer| self.paths.is_idle(mesh, *peer));
+        idle.map(|peer| peer.to_string()).collect()
+    }
+
+    /// Describes the peers that have a route or a connection over UDP, but no TCP connection, and are not idle.
     pub(super) fn indirect_peers(&self, mesh: &Mesh, connections: &[ConnectionStatus]) -> Vec<IndirectPeer> {
-        let routed = mesh
-            .unicast_routes()
-            .filter_map(|(peer, via)| via.and(Some(peer)));
-        let mut peers = BTreeSet::from_iter(routed.filter(|peer| mesh.connection_to(*peer).is_none()));
+        let mut peers = BTreeSet::from_iter(routed(mesh));
+        peers.retain(|peer| mesh.connection_to(*peer).is_none() && !self.paths.is_idle(mesh, *peer));
         let over_udp = connections.iter().filter(|one| one.is_over_udp);
         peers.extend(over_udp.filter_map(|one| Some(one.remote.as_ref()?.0)));
         Vec::from_iter(peers.into_iter().map(|name| self.indirect_peer(mesh, name)))
@@ -98,6 +101,12 @@ impl Sources<'_> {
     fn selected(&self, peer: PeerName) -> Option<PathEntry> {
         self.paths.table(peer).into_iter().find(|entry| entry.is_selected)
     }
+}
+
+/// Returns the other peers to which the mesh has a route.
+fn routed(mesh: &Mesh) -> impl Iterator<Item = PeerName> {
+    mesh.unicast_routes()
+        .filter_map(|(peer, via)| via.and(Some(peer)))
 }
 
 fn nickname(mesh: &Mesh, name: PeerName) -> String {

@@ -180,6 +180,11 @@ impl KeyExchange {
         self.initiator.is_some() || self.responder.is_some()
     }
 
+    /// Returns whether an exchange that the peer has begun is in progress.
+    pub(crate) fn is_responding(&self) -> bool {
+        self.responder.is_some()
+    }
+
     /// Returns the time at which [`Self::tick`] has to be called.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
         let initiator = self.initiator.iter().map(|one| one.retry_at);

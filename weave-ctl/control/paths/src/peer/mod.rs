@@ -5,7 +5,8 @@
 //!
 //! # States
 //! A peer is *reachable* while the mesh can carry messages to it. Otherwise it has no session, and its addresses are kept for
-//! [`LINGER`] in case its daemon is restarting. An unencrypted peer lasts only as long as its connection.
+//! [`LINGER`] in case its daemon is restarting. An unencrypted peer lasts only as long as its connection. In a partial mesh, any other
+//! lasts only as long as one end has frames for the other.
 //!
 //! # Invariants
 //! - Frames take a path only after a reply has validated it.
@@ -15,6 +16,7 @@ mod connection;
 mod kernel;
 mod probes;
 mod punching;
+mod release;
 mod selection;
 mod session;
 mod status;
@@ -86,6 +88,8 @@ pub(crate) struct Peer {
     /// Latest [`PathOutput::DirectAddress`].
     direct_address: Option<SocketAddr>,
     overlay_since: Now,
+    /// Time of the latest [`Message::Idle`], while this host is idle.
+    offered_release_at: Option<Now>,
 }
 
 impl Peer {
@@ -115,6 +119,7 @@ impl Peer {
             reflexive: Vec::new(),
             direct_address: None,
             overlay_since: now,
+            offered_release_at: None,
         }
     }
 
@@ -124,6 +129,10 @@ impl Peer {
 
     pub(crate) fn has_connection(&self) -> bool {
         self.connection.is_some()
+    }
+
+    pub(crate) fn has_session(&self) -> bool {
+        self.sessions.current.is_some()
     }
 
     pub(crate) fn set_reachable(&mut self, now: Now) {
@@ -162,6 +171,8 @@ impl Peer {
             Message::Candidates(step, theirs) => self.on_candidates(cx, step, theirs),
             Message::StreamRequest => self.on_stream_request(cx.now()),
             Message::StreamTicket(ticket) => self.on_stream_ticket(cx.host, ticket),
+            Message::Idle => self.on_idle(cx),
+            Message::Released => self.on_released(cx),
         }
     }
 
@@ -182,6 +193,7 @@ impl Peer {
             self.finish_handover(cx);
             self.seek_direct_path(cx);
             self.seek_stream(cx);
+            self.offer_release(cx);
         }
         self.maintain_sessions(cx);
         if self.sessions.current.is_none() {

@@ -134,7 +134,7 @@ impl Peer {
         self.confirm_pending(cx, |session| session.payload(probe.token).is_some());
         let Some(payload) = self.payload_of(probe.token) else {
             if path == PathId::Mesh {
-                self.sessions.on_unknown_session(cx.now());
+                self.on_unknown_session(cx);
             }
             return;
         };

@@ -107,7 +107,7 @@ impl Peer {
             return;
         }
         let now = cx.now();
-        let is_active = self.prober.is_active(now);
+        let is_active = self.prober.is_active(now) || cx.host.demand.is_new(now, self.name);
         let is_wanted = match self.prober.in_use.direct {
             Some(direct) => is_active && self.is_poor(direct),
             None if self.tcp().is_some() => is_active && self.lacks_udp(cx.host),

@@ -70,6 +70,14 @@ impl Sessions {
         }
     }
 
+    /// Returns whether there is no session, and the peer has not begun to make one.
+    pub(super) fn is_empty(&self) -> bool {
+        self.current.is_none()
+            && self.pending.is_none()
+            && self.retired.is_empty()
+            && !self.exchange.is_responding()
+    }
+
     /// Asks for a new session.
     pub(super) fn renew(&mut self, now: Now) {
         self.renew_by(now + RENEWAL_TIMEOUT);
@@ -171,10 +179,16 @@ impl Peer {
             return false;
         }
         if let Some(pending) = &self.sessions.pending {
-            return cx.clock.has_reached(pending.since + LINGER);
+            if !cx.clock.has_reached(pending.since + LINGER) {
+                return false;
+            }
+            if self.is_wanted(cx) {
+                return true;
+            }
+            self.drop_pending(cx.host);
         }
         let Some(session) = &self.sessions.current else {
-            return true;
+            return self.is_wanted(cx);
         };
         let since = session.since;
         if session.expires.is_none() {
@@ -264,14 +278,12 @@ impl Peer {
         let now = cx.now();
         self.start_handover(cx);
         let uid = session.theirs.uid;
-        let replaced = self.sessions.current.replace(session);
-        if replaced.as_ref().is_none_or(|old| old.theirs.uid != uid) {
+        let replaced = self.sessions.current.as_ref();
+        if replaced.is_none_or(|old| old.theirs.uid != uid) {
             self.punching.resume(now);
         }
-        if let Some(old) = replaced {
-            cx.host.kernel(KernelCommand::Close(old.id));
-            self.sessions.retired.push((old.id, now + LINGER));
-        }
+        self.retire_session(cx);
+        self.sessions.current = Some(session);
         if let Some(connection) = &mut self.connection
             && connection.hop_count == HopCount::Running
         {
@@ -280,6 +292,14 @@ impl Peer {
         }
         self.prober.remove_if(|id, _| id.is_kernel());
         self.prober.check_all(now);
+    }
+
+    /// Stops sending in the current session.
+    pub(super) fn retire_session(&mut self, cx: &mut Context<'_>) {
+        if let Some(old) = self.sessions.current.take() {
+            cx.host.kernel(KernelCommand::Close(old.id));
+            self.sessions.retired.push((old.id, cx.now() + LINGER));
+        }
     }
 
     fn drop_pending(&mut self, host: &mut Host) {
@@ -307,6 +327,11 @@ impl Peer {
             remove(host, session.id);
         }
         self.sessions.exchange = KeyExchange::new(host.config.name, self.name);
+        self.forget_paths_of_session();
+    }
+
+    /// Removes the paths that end with a session, and has the others validated again.
+    pub(super) fn forget_paths_of_session(&mut self) {
         self.handover = None;
         self.prober
             .remove_if(|id, _| id.is_kernel() || id.relay().is_some());

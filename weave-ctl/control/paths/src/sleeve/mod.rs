@@ -2,7 +2,7 @@
 
 pub mod headers;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
@@ -187,9 +187,12 @@ pub struct Tables {
     pub ids: HashMap<PeerName, u16>,
     /// All known peers, including this host and peers without a short ID. Frames of unknown peers are
     /// dropped.
-    pub known: std::collections::HashSet<PeerName>,
+    pub known: HashSet<PeerName>,
     /// Next hop by destination peer. Peers without a route are absent.
     pub unicast: HashMap<PeerName, NextHop>,
+    /// Peers whose path opens at the first frame. Such a frame is reported as [`crate::PathInput::Demand`], and waits until the
+    /// peer is in `unicast`.
+    pub on_demand: HashSet<PeerName>,
     /// Session in which the fragments for each peer leave this host: that with the peer itself, or with a relay. Its
     /// transport is never [`Transport::Relay`].
     pub relays: HashMap<PeerName, SessionId>,

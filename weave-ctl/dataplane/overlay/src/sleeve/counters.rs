@@ -89,6 +89,8 @@ counters! {
     /// Broadcast frames received from a neighbour that is not upstream in the spanning tree. Delivered to this host
     /// only.
     flood_astray,
+    /// Frames that have waited for the path to their peer.
+    held,
     /// Frames split into IP fragments by the worker threads.
     fragmented,
     /// ICMP "too big" errors sent.
@@ -109,6 +111,8 @@ counters! {
     drop_spoofed_mac,
     /// Dropped: no route to the destination peer.
     drop_no_route,
+    /// Dropped: the path to the destination peer took too long to open, or too many frames waited for it.
+    drop_held,
     /// Dropped: the neighbour's UDP address is not known yet.
     drop_no_contact,
     /// Dropped: too long for the path, and no ICMP error possible.

@@ -88,6 +88,8 @@ pub struct Engine {
     context: ThreadContext,
     /// Receiver for the packets of all TCP streams, which runs in the thread of its caller.
     from_streams: Mutex<Option<Incoming>>,
+    /// Sender of the held frames, which runs in the thread that sets the tables.
+    held_sender: Mutex<Option<FrameSender>>,
     thread_counters: Vec<Arc<ThreadCounters>>,
     /// Sum of the counters of threads that have ended.
     earlier: Counters,
@@ -136,6 +138,8 @@ impl Engine {
             counters: Arc::default(),
             events,
             divert: Arc::default(),
+            on_demand: Arc::default(),
+            held: Arc::default(),
             start: Instant::now(),
         };
         let mut engine = Self {
@@ -148,6 +152,7 @@ impl Engine {
             macs: Arc::new(Macs::default()),
             context,
             from_streams: Mutex::default(),
+            held_sender: Mutex::default(),
             thread_counters: Vec::new(),
             earlier: Counters::default(),
             failed: Arc::default(),
@@ -205,8 +210,11 @@ impl Engine {
             let outgoing = Outgoing::new(Arc::clone(&tap), sender, reader, macs);
             let (sender, reader, macs) = thread_state();
             let incoming = Incoming::new(sender, reader, macs);
-            if let Some((sender, reader, macs)) = (number == 0).then(thread_state) {
+            if number == 0 {
+                let (sender, reader, macs) = thread_state();
                 self.from_streams = Mutex::new(Some(Incoming::new(sender, reader, macs)));
+                let (sender, ..) = thread_state();
+                self.held_sender = Mutex::new(Some(sender));
             }
             let sockets = Arc::clone(self.sockets.get(number).unwrap_or(&self.context.sockets));
             self.spawn(format!("sleeve-{number}"), &stop_reader, move |stop| {
@@ -220,6 +228,7 @@ impl Engine {
     fn stop_threads(&mut self) {
         self.stop = None;
         self.from_streams = Mutex::default();
+        self.held_sender = Mutex::default();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -251,6 +260,11 @@ impl Engine {
     /// has an effect.
     pub fn divert(&self, divert: impl Fn(SocketAddr, &[u8]) -> bool + Send + Sync + 'static) {
         let _ = self.context.divert.set(Box::new(divert));
+    }
+
+    /// Calls `report` for the first frames to a peer in [`Tables::on_demand`]. It must not block. Only the first call has an effect.
+    pub fn on_demand(&self, report: impl Fn(PeerName) + Send + Sync + 'static) {
+        let _ = self.context.on_demand.set(Box::new(report));
     }
 
     /// Returns a function that sends a datagram from sleeve's port while the engine exists, with the usual TTL or a given one.
@@ -316,10 +330,14 @@ impl Engine {
         self.published.change(|snapshot| snapshot.remove(id));
     }
 
-    /// Replaces the forwarding tables.
+    /// Replaces the forwarding tables, and sends the frames that have waited for them.
     pub fn set_tables(&self, tables: Tables) {
         self.published
             .change(|snapshot| snapshot.tables = Arc::new(tables));
+        let mut sender = self.held_sender.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(sender) = sender.as_mut() {
+            sender.send_held(&self.published.get());
+        }
     }
 
     /// Sets the multicast groups that each neighbour needs. Those that are not listed get all.

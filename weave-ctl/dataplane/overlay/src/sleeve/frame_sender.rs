@@ -2,7 +2,7 @@
 //! and fragments, rejects or drops frames that are too long (wire.md 6.8).
 
 use std::io::IoSlice;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use weave_common::{ip_addr, multicast};
 
@@ -14,7 +14,7 @@ use super::reassembly::{Content, Fragment};
 use super::segment::Frames;
 use super::send_queue::{PeerPair, ResolvedNextHop, SendQueue};
 use super::shared::ThreadContext;
-use super::snapshot::{Connection, Snapshot};
+use super::snapshot::{Connection, Snapshot, SnapshotReader};
 use super::tap::Tap;
 use super::{FrameSource, Limits, NextHop, Transport, ecn};
 
@@ -112,6 +112,48 @@ impl FrameSender {
         }
     }
 
+    /// Has the daemon open the path to a peer, and keeps the frames until it is open.
+    pub(crate) fn hold(&mut self, reader: &mut SnapshotReader, peers: PeerPair, frames: &Frames<'_>) {
+        let context = Arc::clone(&self.context);
+        let now = context.now();
+        let mut held = context.held.lock().unwrap_or_else(PoisonError::into_inner);
+        if held.count_demand(now, peers.dst) {
+            context.counters.drop_held.add(held.expire(now));
+            if let Some(on_demand) = context.on_demand.get() {
+                on_demand(peers.dst);
+            }
+        }
+        // New tables are published before the held frames are sent. With older ones, a frame could stay behind.
+        let snapshot = reader.latest();
+        if snapshot.tables.unicast.contains_key(&peers.dst) {
+            drop(held);
+            return self.unicast(&snapshot, peers, frames);
+        }
+        for index in 0..frames.count() {
+            let mut frame = vec![0; frames.len(index)];
+            frames.write(index, &mut frame);
+            if held.push(now, peers.src, peers.dst, frame) {
+                context.counters.held.count();
+            } else {
+                context.counters.drop_held.count();
+            }
+        }
+    }
+
+    /// Sends the held frames whose peers have got a path.
+    pub(crate) fn send_held(&mut self, snapshot: &Snapshot) {
+        let mut held = self.context.held.lock().unwrap_or_else(PoisonError::into_inner);
+        let expired = held.expire(self.context.now());
+        self.context.counters.drop_held.add(expired);
+        let frames = held.take(|dst| snapshot.tables.unicast.contains_key(&dst));
+        drop(held);
+        for (dst, frame) in frames {
+            let peers = PeerPair { src: frame.src, dst };
+            self.unicast(snapshot, peers, &Frames::single(&frame.bytes));
+        }
+        self.flush();
+    }
+
     /// Queues copies of the frames for all next hops in the broadcast tree of `peers.src`, except the
     /// neighbour `peers.dst`, from which they came. For frames of this host, `peers.dst` is this host.
     pub(crate) fn flood(&mut self, snapshot: &Snapshot, peers: PeerPair, frames: &Frames<'_>) {
@@ -164,7 +206,10 @@ impl FrameSender {
                     };
                     let count = frames.count() as u64;
                     let bytes: u64 = (0..frames.count()).map(|index| frames.len(index) as u64).sum();
-                    connection.peer.frames.count_sent(count, bytes);
+                    // Every host floods now and then, which is no reason for all pairs to punch holes.
+                    if delivery == Delivery::Unicast || connection.state.transport != Transport::Relay {
+                        connection.peer.frames.count_sent(count, bytes);
+                    }
                     let resolved = match connection.state.transport {
                         Transport::Udp | Transport::Tcp => ResolvedNextHop::Sleeve(connection, class),
                         Transport::MtuLimited => ResolvedNextHop::Fragments(connection, connection),

@@ -359,6 +359,9 @@ impl Incoming {
     }
 
     fn relay(&mut self, snapshot: &Snapshot, connection: &Connection, peers: PeerPair, frame: &[u8]) {
+        if snapshot.tables.on_demand.contains(&peers.dst) {
+            return self.sender.hold(&mut self.reader, peers, &Frames::single(frame));
+        }
         let counters = &self.sender.context.counters;
         let Some(next_hop) = snapshot.tables.unicast.get(&peers.dst) else {
             return if snapshot.tables.known.contains(&peers.dst) {

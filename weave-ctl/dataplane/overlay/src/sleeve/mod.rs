@@ -51,6 +51,7 @@ mod frame_sender;
 pub mod fuzzing;
 #[cfg(test)]
 mod golden_tests;
+mod held;
 pub(crate) mod icmp;
 mod incoming;
 pub(crate) mod macs;

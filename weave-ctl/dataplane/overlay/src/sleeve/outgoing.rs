@@ -130,6 +130,14 @@ impl Outgoing {
         if dst == own_name {
             self.sender.flood(snapshot, peers, frames);
         } else {
+            self.unicast(snapshot, peers, frames);
+        }
+    }
+
+    fn unicast(&mut self, snapshot: &Snapshot, peers: PeerPair, frames: &Frames<'_>) {
+        if snapshot.tables.on_demand.contains(&peers.dst) {
+            self.sender.hold(&mut self.reader, peers, frames);
+        } else {
             self.sender.unicast(snapshot, peers, frames);
         }
     }
@@ -154,10 +162,7 @@ impl Outgoing {
         }
         match self.macs.lookup(dst_mac) {
             Some(Location::Local) => counters.drop_local_destination.count(),
-            Some(Location::Peer(dst)) => {
-                self.sender
-                    .unicast(snapshot, PeerPair { src: own_name, dst }, frames)
-            }
+            Some(Location::Peer(dst)) => self.unicast(snapshot, PeerPair { src: own_name, dst }, frames),
             None => self.sender.flood(
                 snapshot,
                 PeerPair {

@@ -1,7 +1,7 @@
 //! Context of a sleeve worker thread: sockets, counters and settings.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use weave_paths::SessionId;
@@ -9,6 +9,7 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::counters::ThreadCounters;
+use super::held::Held;
 use super::packet::Df;
 use super::socket::DualSocket;
 use super::{FrameSource, PathEvent};
@@ -18,6 +19,9 @@ pub(crate) type OnPathEvent = Arc<dyn Fn(SessionId, PathEvent) + Send + Sync>;
 
 /// Receiver of the datagrams of another protocol on sleeve's port, which it tells by returning true. It must not block.
 pub(crate) type Divert = Box<dyn Fn(SocketAddr, &[u8]) -> bool + Send + Sync>;
+
+/// Callback for the first frames to a peer whose path opens on demand, called by the worker threads. It must not block.
+pub(crate) type OnDemand = Box<dyn Fn(PeerName) + Send + Sync>;
 
 /// Sockets of one worker.
 pub(crate) struct Sockets {
@@ -46,6 +50,9 @@ pub(crate) struct ThreadContext {
     pub(crate) events: OnPathEvent,
     /// Gets each datagram before sleeve does.
     pub(crate) divert: Arc<OnceLock<Divert>>,
+    pub(crate) on_demand: Arc<OnceLock<OnDemand>>,
+    /// Frames of all threads that wait for a path.
+    pub(crate) held: Arc<Mutex<Held>>,
     /// Start time of the engine.
     pub(crate) start: Instant,
 }

@@ -1,0 +1,168 @@
+//! Paths in a partial mesh, which open at the first packet and close when they are idle.
+
+use std::time::Duration;
+
+use weave_paths::IDLE_TIMEOUT;
+use weave_sim::{Daemon, Echo, Nat, Path, Protocol, World, name};
+
+use super::net::{BYPASS, ESP, NAT_T, Net, Security};
+
+const HOSTS: usize = 24;
+/// Time after its last frame by which a pair has given up its path.
+const RELEASED: Duration = IDLE_TIMEOUT.saturating_add(Duration::from_secs(150));
+
+/// Partial mesh, and two of its hosts that have no connection.
+struct Cluster {
+    world: World<Daemon>,
+    pair: [usize; 2],
+}
+
+impl Cluster {
+    fn new(security: Security) -> Self {
+        Self::start(Net::new(0, HOSTS, security).world, |_| true)
+    }
+
+    /// Launches the hosts, and picks the pair among the `eligible` ones.
+    fn start(mut world: World<Daemon>, eligible: impl Fn(usize) -> bool) -> Self {
+        world.full_mesh_limit = 2;
+        world.launch(0, &[]);
+        for node in 1..HOSTS {
+            world.launch(node, &[0]);
+            world.run(1);
+        }
+        world.run(120);
+        let hosts = Vec::from_iter((1..HOSTS).filter(|node| eligible(*node)));
+        let mut pairs = hosts.iter().flat_map(|a| hosts.iter().map(move |b| [*a, *b]));
+        let pair = pairs.find(|&[a, b]| world.is_on_demand(a, b) && world.is_on_demand(b, a));
+        let pair = pair.unwrap_or_else(|| world.fail("all pairs have a path"));
+        Self { world, pair }
+    }
+
+    /// Sends pings at an interval, and requires that all are answered. Returns the last echo.
+    fn ping(&mut self, count: u32, interval: Duration) -> Echo {
+        let [a, b] = self.pair;
+        let mut sent = Vec::new();
+        for _ in 0..count {
+            sent.push((self.world.now, self.world.ping(a, b, 84)));
+            self.world.run_for(interval);
+        }
+        self.world.run(3);
+        let mut last = None;
+        for (at, number) in sent {
+            last = self.world.echo(a, number);
+            if last.is_none() {
+                let log = self.world.packet_log(self.pair, at + Duration::from_secs(2));
+                self.world
+                    .fail(&format!("ping {number} at {at:?} was lost\n{log}"));
+            }
+        }
+        last.unwrap()
+    }
+
+    fn reach(&mut self, path: Path) {
+        let echo = self.ping(200, Duration::from_millis(50));
+        assert_eq!(echo.paths, [path; 2]);
+    }
+
+    fn is_idle(&self) -> bool {
+        let is_idle = |from: usize, to: usize| {
+            let mesh = self.world.nodes[from].node().mesh();
+            self.world.is_on_demand(from, to)
+                && self.world.sessions(from, to).is_empty()
+                && mesh.connection_to(name(to)).is_none()
+        };
+        let [a, b] = self.pair;
+        is_idle(a, b) && is_idle(b, a)
+    }
+
+    fn open_close_and_open_again(mut self, path: Path) {
+        assert!(self.is_idle());
+        self.reach(path);
+        self.world.run_for(RELEASED);
+        assert!(self.is_idle());
+        self.reach(path);
+    }
+}
+
+#[test]
+fn an_encrypted_pair_has_keys_and_a_tunnel_only_while_it_has_traffic() {
+    Cluster::new(Security::Password).open_close_and_open_again(ESP);
+}
+
+#[test]
+fn an_unencrypted_pair_has_a_connection_only_while_it_has_traffic() {
+    Cluster::new(Security::Open).open_close_and_open_again(BYPASS);
+}
+
+#[test]
+fn a_pair_behind_nat_punches_at_its_first_packet() {
+    let mut world = Net::new(0, HOSTS, Security::Password).world;
+    let is_behind_nat = |node: usize| node >= HOSTS - 4;
+    for node in (0..HOSTS).filter(|node| is_behind_nat(*node)) {
+        world.underlay.add_site(Nat::Filtering, &[node]);
+    }
+    Cluster::start(world, is_behind_nat).open_close_and_open_again(NAT_T);
+}
+
+#[test]
+fn a_pair_that_cannot_connect_is_relayed_without_loss() {
+    for security in [Security::Open, Security::Password] {
+        let mut world = Net::new(0, HOSTS, security).world;
+        let is_behind_nat = |node: usize| node >= HOSTS - 2;
+        for node in (0..HOSTS).filter(|node| is_behind_nat(*node)) {
+            world.underlay.add_site(Nat::PortChanging, &[node]);
+        }
+        let mut cluster = Cluster::start(world, is_behind_nat);
+        let echo = cluster.ping(RELEASED.as_secs() as u32, Duration::from_secs(1));
+        assert!(matches!(echo.paths, [Path::Relay(_), Path::Relay(_)]), "{echo:?}");
+    }
+}
+
+#[test]
+fn no_packet_is_lost_however_long_the_pause_before_it() {
+    for security in [Security::Open, Security::Password] {
+        let mut cluster = Cluster::new(security);
+        for pause in (0..40).step_by(8) {
+            cluster.ping(2, Duration::from_millis(1));
+            cluster
+                .world
+                .run_for(IDLE_TIMEOUT + Duration::from_secs(pause) - Duration::from_secs(5));
+        }
+    }
+}
+
+#[test]
+fn traffic_in_one_direction_keeps_the_session() {
+    let mut cluster = Cluster::new(Security::Password);
+    let [a, b] = cluster.pair;
+    cluster.reach(ESP);
+    let sessions = cluster.world.sessions(b, a);
+    for _ in 0..RELEASED.as_secs() / 10 {
+        cluster.world.send_one_way(a, b);
+        cluster.world.run(10);
+    }
+    assert_eq!(cluster.world.sessions(b, a), sessions);
+}
+
+#[test]
+fn a_tunnel_in_use_loses_nothing_while_a_daemon_restarts() {
+    let mut cluster = Cluster::new(Security::Password);
+    cluster.reach(ESP);
+    for node in cluster.pair {
+        cluster.world.crash(node);
+        cluster.world.launch(node, &[0]);
+        let echo = cluster.ping(450, Duration::from_millis(200));
+        assert_eq!(echo.paths, [Path::Direct(Protocol::Esp); 2]);
+    }
+}
+
+#[test]
+fn an_idle_session_does_not_outlive_a_restart_of_its_peer() {
+    let mut cluster = Cluster::new(Security::Password);
+    cluster.reach(ESP);
+    let [_, b] = cluster.pair;
+    cluster.world.power_off(b);
+    cluster.world.launch(b, &[0]);
+    cluster.world.run(90);
+    cluster.reach(ESP);
+}

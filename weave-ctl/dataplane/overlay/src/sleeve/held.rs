@@ -1,0 +1,133 @@
+//! Frames that wait for the path to their peer (wire.md 14.9). No I/O.
+//!
+//! Invariant: the bytes of all frames are bounded, and so is the share of one peer.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+/// Time after which a frame is dropped. Its sender has repeated it by then, or given up.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of the frames for one peer, in bytes: about a socket's default send buffer.
+const MAX_PEER_BYTES: usize = 256 << 10;
+/// Maximum size of all frames, in bytes.
+const MAX_BYTES: usize = 4 << 20;
+/// Size that a frame counts for beyond its length, in bytes.
+const FRAME_OVERHEAD: usize = 64;
+/// Interval at which the demand for a peer is reported again, as the daemon drops reports when it is busy.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Frame that waits.
+pub(crate) struct HeldFrame {
+    /// Peer on whose host the frame was captured.
+    pub(crate) src: PeerName,
+    pub(crate) bytes: Vec<u8>,
+    since: Now,
+}
+
+impl HeldFrame {
+    fn size(&self) -> usize {
+        self.bytes.len() + FRAME_OVERHEAD
+    }
+}
+
+#[derive(Default)]
+struct Queue {
+    frames: VecDeque<HeldFrame>,
+    bytes: usize,
+    report_at: Now,
+}
+
+/// Waiting frames, by destination peer.
+#[derive(Default)]
+pub(crate) struct Held {
+    queues: BTreeMap<PeerName, Queue>,
+    bytes: usize,
+}
+
+impl Held {
+    /// Notes a frame for a peer, and returns whether the daemon has to be told.
+    pub(crate) fn count_demand(&mut self, now: Now, dst: PeerName) -> bool {
+        let queue = self.queues.entry(dst).or_default();
+        if now < queue.report_at {
+            return false;
+        }
+        queue.report_at = now + REPORT_INTERVAL;
+        true
+    }
+
+    /// Adds a frame. Returns `false` if there is no room.
+    pub(crate) fn push(&mut self, now: Now, src: PeerName, dst: PeerName, bytes: Vec<u8>) -> bool {
+        let frame = HeldFrame {
+            src,
+            bytes,
+            since: now,
+        };
+        let queue = self.queues.entry(dst).or_default();
+        if queue.bytes + frame.size() > MAX_PEER_BYTES || self.bytes + frame.size() > MAX_BYTES {
+            return false;
+        }
+        queue.bytes += frame.size();
+        self.bytes += frame.size();
+        queue.frames.push_back(frame);
+        true
+    }
+
+    /// Drops the frames that have waited too long, and returns their number.
+    pub(crate) fn expire(&mut self, now: Now) -> u64 {
+        let mut count = 0;
+        for queue in self.queues.values_mut() {
+            while let Some(frame) = queue.frames.pop_front_if(|frame| frame.since + TIMEOUT <= now) {
+                queue.bytes -= frame.size();
+                self.bytes -= frame.size();
+                count += 1;
+            }
+        }
+        self.queues
+            .retain(|_, queue| !queue.frames.is_empty() || now < queue.report_at);
+        count
+    }
+
+    /// Removes the frames of the peers that no longer wait, and returns them in order, each with its peer.
+    pub(crate) fn take(&mut self, has_path: impl Fn(PeerName) -> bool) -> Vec<(PeerName, HeldFrame)> {
+        let mut frames = Vec::new();
+        for (dst, queue) in self.queues.extract_if(.., |dst, _| has_path(*dst)) {
+            self.bytes -= queue.bytes;
+            frames.extend(queue.frames.into_iter().map(|frame| (dst, frame)));
+        }
+        frames
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn name(number: u64) -> PeerName {
+        PeerName::from_u64(number).unwrap()
+    }
+
+    /// Adds frames until one is refused, and returns their number.
+    fn fill(held: &mut Held, now: Now, dst: u64) -> usize {
+        let accepted =
+            (0..).take_while(|_| held.push(now, name(1), name(dst), vec![0; 1024 - FRAME_OVERHEAD]));
+        accepted.count()
+    }
+
+    #[test]
+    fn no_peer_takes_all_room_and_old_frames_give_theirs_back() {
+        let mut held = Held::default();
+        let counts = Vec::from_iter((2..20).map(|dst| fill(&mut held, Now::ZERO, dst)));
+        assert_eq!(counts[..16], [256; 16]);
+        assert_eq!(counts[16..], [0; 2]);
+        assert_eq!(held.take(|dst| dst == name(2)).len(), 256);
+        assert_eq!(fill(&mut held, TIMEOUT / 2, 20), 256);
+        assert_eq!(held.expire(TIMEOUT), 15 * 256);
+        assert_eq!(held.expire(2 * TIMEOUT), 256);
+        assert!(held.queues.is_empty());
+        assert_eq!(held.bytes, 0);
+    }
+}

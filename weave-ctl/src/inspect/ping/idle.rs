@@ -1,0 +1,70 @@
+//! Opens the paths that a test needs. In a large cluster, most pairs of hosts have none to describe.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use weave_inspect::messages::{ClusterView, Host, Outcome, PathKind, Probe, RunProbe, Test, Wanted};
+
+use super::trace::Pair;
+use crate::Failure;
+use crate::client::Client;
+use crate::inspect::{TIMEOUT, call, query_cluster};
+
+/// Time that a pair gets to find a direct path.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+fn host<'a>(view: &'a ClusterView, name: &str) -> Option<&'a Host> {
+    view.hosts.iter().find(|host| host.name == name)
+}
+
+fn path(view: &ClusterView, [from, to]: [&str; 2]) -> Option<PathKind> {
+    Some(view.path(host(view, from)?, &host(view, to)?.peer))
+}
+
+/// Asks a host to open its path to another. Returns `None` unless it does.
+async fn request(client: &Client, view: &ClusterView, [from, to]: [&str; 2]) -> Option<()> {
+    let request = RunProbe {
+        peer: host(view, from)?.peer.clone(),
+        probe: Probe {
+            address: Ipv4Addr::UNSPECIFIED.into(),
+            test: Test::OpenPath(host(view, to)?.peer.parse().ok()?),
+        },
+    };
+    let outcome = call(client, &request, TIMEOUT).await.ok()?;
+    (outcome == Outcome::Opening).then_some(())
+}
+
+/// Opens the idle paths between the hosts of `pairs`, and returns a view that has them.
+pub(super) async fn open_paths(
+    client: &Client,
+    view: ClusterView,
+    wanted: Wanted,
+    pairs: &[Pair],
+) -> Result<ClusterView, Failure> {
+    let mut opening = Vec::new();
+    for hosts in BTreeSet::from_iter(pairs.iter().filter_map(Pair::hosts)) {
+        if path(&view, hosts) == Some(PathKind::Idle) && request(client, &view, hosts).await.is_some() {
+            opening.push(hosts);
+            opening.push([hosts[1], hosts[0]]);
+        }
+    }
+    if opening.is_empty() {
+        return Ok(view);
+    }
+    let deadline = Instant::now() + OPEN_TIMEOUT;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let view = query_cluster(client, wanted).await?;
+        let is_direct = |hosts: &[&str; 2]| {
+            matches!(
+                path(&view, *hosts),
+                Some(PathKind::Bypass | PathKind::Stack | PathKind::Sleeve)
+            )
+        };
+        if opening.iter().all(is_direct) || Instant::now() >= deadline {
+            return Ok(view);
+        }
+    }
+}
