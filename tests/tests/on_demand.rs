@@ -6,13 +6,9 @@ use weave_tests::lab::{Host, Lab, Options, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
 /// Returns three hosts of which the outer two are connected only to the one in the middle.
-fn plan(full_mesh_limit: u8) -> Plan {
-    let limit = format!("--full-mesh-limit={full_mesh_limit}");
+fn star() -> Plan {
     let outer = || Options::new().arg("--conn-limit=1");
-    Plan::mesh(3)
-        .options(Options::new().arg(&limit))
-        .host_options(1, outer())
-        .host_options(3, outer())
+    Plan::mesh(3).host_options(1, outer()).host_options(3, outer())
 }
 
 fn counter(host: &Host, name: &str) -> Result<u64> {
@@ -34,8 +30,8 @@ fn wait_idle(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn the_first_packet_of_a_pair_waits_for_its_keys_and_opens_a_direct_path() {
-    plan(2).test("on-demand", |lab| {
-        lab.launch_all(&[])?;
+    star().test("on-demand", |lab| {
+        lab.launch_all(&["--full-mesh-limit=2"])?;
         let ends = attach_all(lab)?;
         wait_idle(lab)?;
         let (first, last) = (lab.host(1)?, lab.host(3)?);

@@ -217,7 +217,10 @@ impl Adapter {
                 self.is_changed = true;
             }
             PathInput::WeaveNetTunnel(_, event) => self.on_tunnel(now, mesh, conn, event),
-            PathInput::Stream { .. } | PathInput::Addresses(_) | PathInput::Tunnel(..) => {}
+            PathInput::Stream { .. }
+            | PathInput::Addresses(_)
+            | PathInput::Tunnel(..)
+            | PathInput::Demand(_) => {}
         }
     }
 
