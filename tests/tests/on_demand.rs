@@ -38,9 +38,10 @@ fn the_first_packet_of_a_pair_waits_for_its_keys_and_opens_a_direct_path() {
         let hosts = first.weave(&["hosts"])?;
         ensure!(hosts.stdout.contains(" idle "), "{hosts}");
 
-        // The request for the address is flooded through the host in the middle, and the reply needs a path.
         ends[0].container.wait_ping(ends[2].ip)?;
-        ensure!(counter(last, "held")? > 0, "no frame has waited");
+        // If the address has to be asked for, the request is flooded, and the reply is the first to need a path.
+        let held = counter(first, "held")? + counter(last, "held")?;
+        ensure!(held > 0, "no frame has waited");
         for host in [first, last] {
             ensure!(counter(host, "drop_held")? == 0, "a waiting frame was lost");
         }
