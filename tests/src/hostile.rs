@@ -322,6 +322,7 @@ fn forged_topology(attacker: &Features, victims: &[(Ipv4Addr, PeerName)], random
         short_id: ShortId::new(random.clone().below(4096)),
         connections,
         addresses: Vec::new(),
+        full_mesh_limit: None,
     };
     let links = victims.iter().map(|(address, name)| ConnectionSummary {
         name: *name,

@@ -99,7 +99,11 @@ impl World<Daemon> {
 
     /// Checks that all DNS servers have the acknowledged names, and agree with the owner on the others.
     pub(crate) fn names_agree(&self) -> Result<(), String> {
-        let up = self.running_nodes();
+        self.names_agree_at(&self.running_nodes())
+    }
+
+    /// Checks the same for the DNS servers of some hosts.
+    pub(crate) fn names_agree_at(&self, up: &[usize]) -> Result<(), String> {
         for (name, (owner, promised)) in &self.ledger.names {
             let exists = promised.unwrap_or_else(|| self.resolves(*owner, name));
             if let Some(node) = up.iter().find(|node| self.resolves(**node, name) != exists) {

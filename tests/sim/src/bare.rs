@@ -189,6 +189,7 @@ impl<A: Application> MeshWorld<A> {
                 | Output::Removed { .. }
                 | Output::OverlayControlReceived { .. }
                 | Output::RoutesChanged
+                | Output::WantedChanged
                 | Output::ShortIdsChanged
                 | Output::SendAndClose { .. }
                 | Output::DialUdp { .. }

@@ -56,9 +56,10 @@ impl<P: Process> World<P> {
             for &there in group {
                 let own = self.nodes[there].mesh().own().unwrap();
                 let mut seen = self.nodes[here].mesh().peer(own.name).unwrap().clone();
-                // Weave Net does not pass on the addresses that a peer announces.
+                // Weave Net does not pass on the addresses and the limit that a peer announces.
                 if has_weave_net {
                     seen.addresses.clone_from(&own.addresses);
+                    seen.full_mesh_limit = own.full_mesh_limit;
                 }
                 assert_eq!(
                     &seen, own,

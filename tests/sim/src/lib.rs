@@ -18,7 +18,7 @@
 //! keep growing. A blocked fast path must give way to sleeve within 2 s, also while a disk is broken. A failure
 //! prints the command that repeats the run from its seed. `cargo xtask test` runs two small clusters; `cargo xtask
 //! sim --peers 100 --conn-limit 30` runs a large one and prints its costs (`--compare`: against complete-state
-//! gossip); `cargo xtask soak` runs one seed after another. Tests of the mesh or of one channel use the same network
+//! gossip); `cargo xtask bench scale` measures clusters of up to a thousand hosts; `cargo xtask soak` runs one seed after another. Tests of the mesh or of one channel use the same network
 //! with a bare mesh (`tests/sim/src/bare.rs`).
 //!
 //! **Packets** cross an [`Underlay`] of links and NAT routers. They arrive only if the receiver has their session or
@@ -40,6 +40,7 @@ mod log;
 mod nat;
 mod options;
 mod outages;
+mod scale;
 mod scenarios;
 mod soak;
 mod statistics;
@@ -56,6 +57,7 @@ pub use ledger::{ClientRequest, Ledger};
 pub use link::Faults;
 pub use nat::{Nat, Router};
 pub use options::{Options, Scenario};
+pub use scale::{Figures, Scale};
 pub use scenarios::run;
 pub use soak::soak;
 pub use statistics::{Phase, RunStatistics};

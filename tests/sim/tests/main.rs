@@ -13,6 +13,7 @@ mod sim_mesh;
 mod sim_multicast;
 mod sim_names;
 mod sim_networks;
+mod sim_partial;
 mod sim_paths;
 mod sim_restart;
 mod sim_roster;

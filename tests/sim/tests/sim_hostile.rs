@@ -37,6 +37,7 @@ fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
         short_id: ShortId::new(rng.random_range(0..8)),
         connections: (0..links).map(|_| link(rng)).collect(),
         addresses: Vec::new(),
+        full_mesh_limit: None,
     }
 }
 

@@ -377,3 +377,33 @@ fn mesh_runs_with_the_same_seed_are_identical() {
     };
     assert_eq!(run(), run());
 }
+
+/// Each half forms a triangle, in which no peer has room for another connection.
+#[test]
+fn a_partition_heals_although_all_peers_are_at_their_limit() {
+    for seed in 0..6 {
+        let mut world = world(Settings {
+            conn_limit: 2,
+            ..settings(seed, 6)
+        });
+        for node in 1..6 {
+            world.connect(node, &[node - 1]);
+            world.run(3);
+        }
+        world.run_until("a converged line", 60, World::converged);
+        world.partition(|n| n / 3);
+        world.run(30);
+        for (from, to) in [(0, 2), (3, 5)] {
+            world.connect(from, &[to]);
+        }
+        world.run(600);
+        assert!(
+            world
+                .nodes
+                .iter()
+                .all(|node| node.mesh.own().unwrap().connections.len() == 2)
+        );
+        world.partition(|_| 0);
+        world.run_until("one mesh", 15, World::converged);
+    }
+}

@@ -85,6 +85,8 @@ enum BenchCommand {
     Control(bench::control::Arguments),
     /// Measure many real daemons: time to launch, first pings, CPU at rest, memory
     Cluster(bench::cluster::Arguments),
+    /// Simulate clusters of up to a thousand hosts: idle traffic, spread of a name, recovery from failures
+    Scale(bench::scale::Arguments),
     /// Measure given builds of weave-ctl against each other and the native path; builds no release
     Compare(bench::compare::Arguments),
     /// Count instructions per packet in an emulated machine: weave's paths, and the kernel's VXLAN, ESP and WireGuard
@@ -126,6 +128,7 @@ fn main() -> ExitCode {
         } => match instead {
             BenchCommand::Control(arguments) => bench::control::run(arguments),
             BenchCommand::Cluster(arguments) => bench::cluster::run(&arguments),
+            BenchCommand::Scale(arguments) => bench::scale::run(&arguments),
             BenchCommand::Compare(arguments) => bench::compare::run(&arguments),
             BenchCommand::Kubernetes(arguments) => kubernetes::bench::run(&arguments),
             BenchCommand::Instructions(arguments) => bench::instructions::run(&arguments),

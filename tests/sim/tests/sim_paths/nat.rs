@@ -183,3 +183,18 @@ fn a_long_partition_heals_without_the_hub() {
         net.recover(10);
     }
 }
+
+#[test]
+fn a_long_partition_heals_without_the_hub_although_a_host_has_restarted() {
+    for seconds in [400, 425, 450, 475] {
+        let mut net = Net::on(5, SLEEVE);
+        net.world.power_off(HUB);
+        net.block(&Protocol::ALL);
+        net.world.run(60);
+        net.world.power_off(A);
+        net.launch(A);
+        net.world.run(seconds);
+        net.block(&[]);
+        net.recover(10);
+    }
+}

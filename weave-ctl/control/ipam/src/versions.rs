@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::wire::{Reader, WireError, Writer};
-use weave_mesh::reconcile::{Reconcile, Version, Versions, hash, mix};
+use weave_mesh::reconcile::{Checksum, Reconcile, Version, Versions, hash, mix};
 use weave_mesh::sanitize::printable;
 use weave_types::address::Address;
 use weave_types::name::PeerName;
@@ -80,6 +80,11 @@ impl Reconcile for Allocator {
 
     fn versions(&self) -> Versions {
         ring_versions(&self.ring)
+    }
+
+    fn checksum(&self) -> Checksum {
+        let entries = self.ring.entries.iter();
+        entries.map(|e| (e.token.into(), record_version(e))).collect()
     }
 
     fn record_version(&self, key: u64) -> Option<Version> {

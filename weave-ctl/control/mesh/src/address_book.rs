@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use weave_types::name::PeerName;
 
 /// Maximum number of remembered peers.
-const MAX_PEERS: usize = 256;
+pub(crate) const MAX_PEERS: usize = 256;
 /// Maximum number of remembered addresses per peer.
 const MAX_ADDRESSES: usize = 3;
 /// Time after which an absent peer is forgotten, in seconds: 14 days.
@@ -191,6 +191,10 @@ impl AddressBook {
             peer.seen = unix_now;
             self.changed = true;
         }
+    }
+
+    pub(crate) fn names(&self) -> impl ExactSizeIterator<Item = PeerName> {
+        self.peers.keys().copied()
     }
 
     pub(crate) fn get(&self, name: PeerName) -> Option<&KnownPeer> {

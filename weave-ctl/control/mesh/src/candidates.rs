@@ -8,7 +8,9 @@ use weave_types::address::IpNetwork;
 use weave_types::name::PeerName;
 use weave_types::socket_address::{canonical, is_private};
 
+use super::address_book::MAX_PEERS as MAX_REMEMBERED;
 use super::core::Mesh;
+use super::reconcile::mix;
 use super::summary::{ConnectionSummary, PeerSummary};
 use super::targets::{dialable_address, is_plausible};
 
@@ -67,8 +69,7 @@ impl Mesh {
     #[must_use]
     pub fn addresses_of(&self, peer: PeerName) -> Vec<SocketAddr> {
         let ports = self.targets.ports(&self.links());
-        let links = self.peers.iter().filter_map(|other| other.connection_with(peer));
-        let reported = BTreeSet::from_iter(links.filter_map(|link| self.reported_address(link, &ports)));
+        let reported = self.reported_addresses_of(peer, &ports);
         let connection = self.connections.with_peer(peer).filter(|(_, c)| !c.is_over_udp);
         let in_use = connection.map(|(_, c)| self.listen_address(c.remote_addr, c.outbound));
         let in_use = in_use.filter(|address| is_plausible(address.ip()));
@@ -76,12 +77,13 @@ impl Mesh {
         distinct(in_use.into_iter().chain(others), MAX_CANDIDATES)
     }
 
-    /// Returns whether discovery is on, and the connection limit has room for this peer. It always has for a peer that is
-    /// reachable in no other way.
+    /// Returns whether discovery is on, the connection limit has room for this peer, and a partial mesh has chosen it. A
+    /// peer that is reachable in no other way is always wanted.
     #[must_use]
     pub fn wants_connection(&self, peer: PeerName) -> bool {
         let is_lost = self.peers.get(peer).is_none() && self.address_book.may_dial(peer);
-        self.config.discovery && (is_lost || self.targets.room(self.connections.len()) > 0)
+        let is_chosen = !self.peers.is_partial() || self.neighbours.wants(peer);
+        self.config.discovery && (is_lost || is_chosen && self.targets.room(self.connections.len()) > 0)
     }
 
     /// Returns the public addresses of this host that are on none of its interfaces: first those at which neighbours have
@@ -172,8 +174,32 @@ impl Mesh {
         distinct(all, MAX_CANDIDATES)
     }
 
-    /// Addresses of peers that are connected to other peers, but not to this one.
+    /// Returns the addresses at which other peers are connected to a peer.
+    fn reported_addresses_of(&self, peer: PeerName, ports: &BTreeSet<u16>) -> BTreeSet<SocketAddr> {
+        let reported = |other: &PeerSummary| self.reported_address(other.connection_with(peer)?, ports);
+        match self.peers.get(peer).filter(|_| self.peers.is_partial()) {
+            // Its own record tells where to look.
+            Some(record) => {
+                let others = record
+                    .connections
+                    .iter()
+                    .filter_map(|link| self.peers.get(link.name));
+                others.filter_map(reported).collect()
+            }
+            None => self.peers.iter().filter_map(reported).collect(),
+        }
+    }
+
+    /// Addresses of the peers that are connected to other peers, and should be connected to this one.
     pub(super) fn reported_addresses(&self, ports: &BTreeSet<u16>) -> Reported {
+        if self.peers.is_partial() {
+            let is_indirect =
+                |peer: &PeerName| self.peers.get(*peer).is_some() && !self.has_tcp_connection(*peer);
+            let wanted = self.neighbours.wanted().filter(is_indirect);
+            return wanted
+                .map(|peer| (peer, self.reported_addresses_of(peer, ports)))
+                .collect();
+        }
         let mut reported = Reported::new();
         let over_tcp = self.connections.iter().filter(|(_, c)| !c.is_over_udp);
         if over_tcp.count() + 1 >= self.peers.len() {
@@ -191,9 +217,20 @@ impl Mesh {
 
     /// Copies the addresses in the topology to the address book.
     pub(super) fn remember_addresses(&mut self, reported: &Reported, ports: &BTreeSet<u16>, unix_now: i64) {
+        let is_partial = self.peers.is_partial();
         // A placeholder has no nickname yet.
-        for peer in self.peers.iter().filter(|peer| peer.uid != 0) {
-            if let Some(addresses) = reported.get(&peer.name) {
+        let mut peers = Vec::from_iter(self.peers.iter().filter(|peer| peer.uid != 0));
+        if is_partial {
+            // Each peer remembers other ones, so that no failure takes all that it remembers.
+            let own = self.config.name.as_u64();
+            let is_remembered = |peer: &PeerSummary| self.address_book.get(peer.name).is_some();
+            peers.sort_by_cached_key(|peer| (!is_remembered(peer), mix(mix(own) ^ peer.name.as_u64())));
+            peers.truncate(MAX_REMEMBERED);
+        }
+        for peer in peers {
+            let is_indirect = peer.name != self.config.name && !self.has_tcp_connection(peer.name);
+            let own_list = (is_partial && is_indirect).then(|| self.reported_addresses_of(peer.name, ports));
+            if let Some(addresses) = own_list.as_ref().or(reported.get(&peer.name)) {
                 self.address_book
                     .record_reported(peer.name, &peer.nickname, addresses, unix_now);
             }
@@ -204,11 +241,16 @@ impl Mesh {
 
     /// Updates the remembered peers from the topology, and removes those that have expired.
     pub(super) fn update_address_book(&mut self, unix_now: i64) {
-        let ports = self.targets.ports(&self.links());
-        let reported = self.reported_addresses(&ports);
-        self.remember_addresses(&reported, &ports, unix_now);
-        for peer in self.peers.iter() {
-            self.address_book.mark_seen(peer.name, unix_now);
+        let checksum = Some(self.peers.checksum());
+        if std::mem::replace(&mut self.dialling.remembered_topology, checksum) != checksum {
+            let ports = self.targets.ports(&self.links());
+            let reported = self.reported_addresses(&ports);
+            self.remember_addresses(&reported, &ports, unix_now);
+        }
+        for name in Vec::from_iter(self.address_book.names()) {
+            if self.peers.get(name).is_some() {
+                self.address_book.mark_seen(name, unix_now);
+            }
         }
         self.address_book.expire(unix_now);
     }

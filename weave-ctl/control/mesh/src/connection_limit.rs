@@ -79,7 +79,7 @@ impl Mesh {
     }
 
     /// Returns the connection to close in favour of `newcomer`, a peer that is reachable in no other way: that of the
-    /// neighbour with the most connections, provided it keeps at least two. An attacker could invent any number of such
+    /// neighbour with the most connections, provided it stays reachable through another. An attacker could invent any number of such
     /// isolated peers. Once they exceed half of the limit, one of them is closed instead: the newest from the address
     /// that has the most.
     fn least_needed(&self, newcomer: PeerName) -> Option<ConnId> {
@@ -95,8 +95,13 @@ impl Mesh {
             .connections
             .iter()
             .filter(|(_, c)| c.established && c.remote != newcomer);
-        let (links, conn) = present.map(|(conn, c)| (others(c), conn)).max()?;
-        (links > 2).then_some(conn)
+        let parts = self.parts_among(|peer| peer.name != newcomer);
+        let stays_reachable = |c: &Connection| {
+            let own = parts.get(&c.remote);
+            parts.values().filter(|part| Some(*part) == own).count() > 1
+        };
+        let spare = present.filter(|(_, c)| stays_reachable(c));
+        Some(spare.map(|(conn, c)| (others(c), conn)).max()?.1)
     }
 
     fn count_by_address(&self, matches: impl Fn(&Connection) -> bool) -> BTreeMap<IpAddr, usize> {

@@ -32,6 +32,8 @@ pub(super) struct Connection {
     pub(super) uid: u64,
     pub(super) established: bool,
     pub(super) added_at: Now,
+    /// Time at which this end last offered, or agreed, to close the connection.
+    pub(super) released_at: Option<Now>,
     /// True if the remote does not identify itself as a program other than Weave Net.
     pub(super) is_weave_net: bool,
     /// True if the neighbours exchange single records instead of full states.

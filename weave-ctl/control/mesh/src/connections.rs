@@ -327,6 +327,7 @@ impl Mesh {
             uid,
             established: false,
             added_at: call.now,
+            released_at: None,
             is_weave_net: features.dialect() == Dialect::WeaveNet,
             reconciles,
             heartbeat_at: call.now,
@@ -434,7 +435,15 @@ impl Mesh {
             return;
         };
         let remote = connection.remote;
-        tracing::info!(%remote, %error, "connection removed");
+        let is_released = connection.is_released(call.now);
+        if is_released {
+            tracing::info!(%remote, "connection released");
+            self.timers.dial = Some(call.now);
+        } else {
+            tracing::info!(%remote, %error, "connection removed");
+            self.statistics.terminations += 1;
+            self.neighbours.hurry(call.now);
+        }
         let lost = &mut self.connections.lost;
         lost.extend((connection.established && !connection.is_weave_net).then_some(connection.uid));
         lost.drain(..lost.len().saturating_sub(MAX_LOST));
@@ -443,15 +452,17 @@ impl Mesh {
         self.peers
             .change_own(|own| own.connections.retain(|l| l.name != remote));
         self.out.push(Output::Removed { conn, remote });
-        self.statistics.terminations += 1;
-        if let Some(target) = connection.dialled {
-            self.targets
-                .record_end(call.now, target, AttemptEnd::Lost, error, &mut self.rng);
+        match connection.dialled {
+            Some(target) if is_released => self.targets.record_release(call.now, target),
+            Some(target) => self
+                .targets
+                .record_end(call.now, target, AttemptEnd::Lost, error, &mut self.rng),
+            None => {}
         }
         self.collect_garbage(call);
         self.topology_changed(call.now);
-        if connection.is_over_udp {
-            // The messages that repair the path need the relay at once.
+        if connection.is_over_udp || is_released {
+            // The messages that repair the path need the relay at once, and a release must not interrupt relaying.
             self.timers.routes = Some(call.now);
         }
         self.schedule_update(call.now, None);

@@ -28,17 +28,17 @@ use super::channel_traffic::ChannelCounters;
 use super::connection_table::ConnectionTable;
 use super::dialling::Dialling;
 pub use super::events::{CompletedHandshake, Config, Counters, Input, Output};
+use super::flooding::Flooding;
 use super::gossip::PendingGossip;
-use super::heartbeats::Checksum;
 use super::name_collisions::NameConflict;
-use super::neighbours::Neighbours;
+use super::neighbours::{MIN_NEIGHBOURS, Neighbours};
 use super::peers::Peers;
 use super::reconcile::exchange::PendingRequests;
 use super::relayed_channels::RelayedChannels;
 use super::routes::Routes;
 use super::short_ids::Effect;
 use super::summary::PeerSummary;
-use super::targets::{ResolvedPeer, Targets};
+use super::targets::{ResolvedPeer, Targets, canonical};
 use super::udp::UdpPeers;
 
 /// Interval at which the full state of every channel goes to random neighbours (wire.md 4.2.4).
@@ -69,6 +69,7 @@ pub(super) struct Timers {
     pub(super) garbage: Option<Now>,
     pub(super) routes: Option<Now>,
     pub(super) dial: Option<Now>,
+    pub(super) prune: Option<Now>,
     /// Earliest deadline of any connection or target, so that a message need not look at all of them.
     pub(super) scan: Option<Now>,
 }
@@ -132,11 +133,13 @@ pub struct Mesh {
     pub(super) own_addresses: OwnAddresses,
     pub(super) dialling: Dialling,
     pub(super) neighbours: Neighbours,
-    pub(super) checksum: Checksum,
+    /// Checksum of all records, as of the latest heartbeat or periodic gossip.
+    pub(super) checksum: u64,
     pub(super) connections: ConnectionTable,
     pub(super) relayed_channels: RelayedChannels,
     pub(super) udp: UdpPeers,
     pub(super) pending_gossip: PendingGossip,
+    pub(super) flooding: Flooding,
     /// Records and full states requested from neighbours.
     pub(super) requests: PendingRequests,
     /// Connections to close at the end of the call, with the reasons.
@@ -167,11 +170,12 @@ impl Mesh {
             own_addresses: OwnAddresses::default(),
             dialling: Dialling::default(),
             neighbours: Neighbours::default(),
-            checksum: Checksum::default(),
+            checksum: 0,
             connections: ConnectionTable::default(),
             relayed_channels: RelayedChannels::default(),
             udp: UdpPeers::default(),
             pending_gossip: PendingGossip::default(),
+            flooding: Flooding::default(),
             requests: PendingRequests::default(),
             to_close: Vec::new(),
             out: Vec::new(),
@@ -271,6 +275,7 @@ impl Mesh {
             Input::NetworkChanged => {
                 self.dialling.taken.retain(|_, conn| conn.is_some());
                 self.targets.retry_soon(call.now);
+                self.neighbours.hurry(call.now);
                 self.timers.dial = Some(call.now);
             }
             Input::Forget { peers } => {
@@ -306,6 +311,10 @@ impl Mesh {
         for peer in &peers {
             self.address_book.allow_dialling(peer.addr.ip().to_canonical());
         }
+        let is_explicit = self.peers.is_partial() && peers.len() <= MIN_NEIGHBOURS;
+        for peer in peers.iter().filter(|_| is_explicit) {
+            self.neighbours.seek(now, canonical(self.targets.address(peer)));
+        }
         self.targets.connect(now, peers);
         self.timers.dial = Some(now);
     }
@@ -322,6 +331,8 @@ impl Mesh {
             self.timers.routes,
             self.timers.dial,
             self.timers.scan,
+            self.timers.prune,
+            self.flooding.next_deadline(),
             self.requests.check,
             self.udp.deadline,
         ];
@@ -354,6 +365,10 @@ impl Mesh {
             self.check_short_id(call.now);
             self.gossip_everything(call);
         }
+        if due(&mut self.timers.prune) {
+            self.prune(now);
+        }
+        self.announce_changes(now);
         if due(&mut self.requests.check) {
             self.retry_expired_requests(call);
         }
@@ -371,7 +386,11 @@ impl Mesh {
     }
 
     fn next_dial(&self) -> Option<Now> {
-        let deadlines = [self.targets.next_try(), self.dialling.next_deadline()];
+        let deadlines = [
+            self.targets.next_try(),
+            self.dialling.next_deadline(),
+            self.neighbours.next_deadline(),
+        ];
         deadlines.into_iter().flatten().min()
     }
 
@@ -416,6 +435,7 @@ impl Mesh {
         }
         self.routes = routes;
         self.udp.deadline = Some(call.now);
+        self.schedule_pruning(call.now);
         self.send_pending_gossip(call);
     }
 

@@ -6,7 +6,6 @@
 //! Lost peers are also *polled* at a constant rate, with a single SYN, so that a long partition heals as fast as a short
 //! one. Waiting traffic would be no substitute: it may wait on the side that cannot dial, or for a name that has expired.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,6 +17,8 @@ use weave_types::socket_address::is_link_local;
 use super::ConnId;
 use super::candidates::Reported;
 use super::core::{Call, Mesh, Output};
+use super::neighbours::MAX_NEIGHBOURS;
+use super::reconcile::Checksum;
 use super::targets::{Effort, MAX_DISCOVERED, OpenConnection};
 use super::token_bucket::{Rate, TokenBucket};
 
@@ -57,6 +58,8 @@ pub(super) struct Dialling {
     pub(super) taken: BTreeMap<SocketAddr, Option<ConnId>>,
     /// Targets at which other peers are connected. Unlike a failed guess, a failure there is worth showing.
     pub(super) reported: BTreeSet<SocketAddr>,
+    /// Checksum of the topology when the address book was last brought up to date.
+    pub(super) remembered_topology: Option<Checksum>,
     poll_at: Option<Now>,
     polls: usize,
 }
@@ -97,12 +100,17 @@ impl Mesh {
             .retain(|_, conn| conn.is_none_or(|conn| connections.contains(conn)));
         let links = self.links();
         let ports = self.targets.ports(&links);
+        self.choose_neighbours(call.now);
+        let lost = self.choose_absent(call.now);
         let mut reported = Reported::new();
         if self.config.discovery && self.targets.room(links.len()) > 0 {
             reported = self.reported_addresses(&ports);
         }
-        self.remember_addresses(&reported, &ports, call.unix_now);
-        let wanted = self.wanted_peers(&links, &reported, &ports);
+        // A large topology is copied only with the periodic gossip, once the book has a first few peers.
+        if !self.peers.is_partial() || self.address_book.names().len() < MAX_NEIGHBOURS {
+            self.remember_addresses(&reported, &ports, call.unix_now);
+        }
+        let wanted = self.wanted_peers(&links, &reported, &lost, &ports);
         let mut discovered = BTreeSet::new();
         let mut remembered = BTreeSet::new();
         for (peer, addresses) in &wanted {
@@ -113,6 +121,8 @@ impl Mesh {
             }
         }
         remembered.retain(|address| !discovered.contains(address));
+        // A partial mesh merely tries the peers that no traffic needs.
+        reported.retain(|peer, _| !self.peers.is_partial() || self.neighbours.needed.contains(peer));
         let reported = reported.into_values().flatten();
         self.dialling.reported = reported.filter(|address| discovered.contains(address)).collect();
         self.targets.remember(call.now, remembered, &links);
@@ -121,7 +131,7 @@ impl Mesh {
         self.out
             .extend(dialled.into_iter().map(|target| Output::Dial { target }));
         self.dial_alternatives(call.now);
-        self.poll_lost_peers(call.now);
+        self.poll_lost_peers(call.now, &lost);
     }
 
     /// Returns the reported and the lost peers, each with the addresses that are worth dialling.
@@ -129,6 +139,7 @@ impl Mesh {
         &self,
         links: &[OpenConnection],
         reported: &Reported,
+        lost: &[PeerName],
         ports: &BTreeSet<u16>,
     ) -> BTreeMap<PeerName, Vec<SocketAddr>> {
         let mut wanted = BTreeMap::new();
@@ -139,8 +150,7 @@ impl Mesh {
             .iter()
             .map(|link| self.listen_address(link.addr, link.outbound));
         let in_use = BTreeSet::from_iter(in_use);
-        let lost = self.address_book.absent(|name| self.peers.get(name).is_some());
-        for peer in lost.map(|known| known.name).chain(reported.keys().copied()) {
+        for &peer in lost.iter().chain(reported.keys()) {
             let reported = reported.get(&peer);
             let mut addresses = self.candidates(peer, reported, ports);
             // A neighbour may have had another name before. But peers behind one NAT router do share an address.
@@ -226,10 +236,9 @@ impl Mesh {
 
     /// Polls the peer that was lost last, and one of the others in turn. Only addresses at which this host has reached a
     /// peer count: each lost connection has one end with such an address, and nobody polls a host behind NAT.
-    fn poll_lost_peers(&mut self, now: Now) {
-        let mut lost = Vec::from_iter(self.address_book.absent(|name| self.peers.get(name).is_some()));
-        lost.sort_by_key(|peer| Reverse((peer.lost.is_none(), peer.seen)));
-        let mut addresses = Vec::from_iter(lost.iter().filter_map(|peer| peer.dialled));
+    fn poll_lost_peers(&mut self, now: Now, lost: &[PeerName]) {
+        let dialled = |peer: &PeerName| self.address_book.get(*peer)?.dialled;
+        let mut addresses = Vec::from_iter(lost.iter().filter_map(dialled));
         addresses.retain(|address| self.targets.may_poll(*address));
         let Some((latest, others)) = addresses.split_first() else {
             self.dialling.poll_at = None;

@@ -176,6 +176,8 @@ pub enum Output {
     },
     /// Next hops of data frames may have changed, or a reachable peer has restarted.
     RoutesChanged,
+    /// The answers of [`super::core::Mesh::wants_connection`] have changed, although the routes have not.
+    WantedChanged,
     /// Owners of short IDs have changed.
     ShortIdsChanged,
     /// The short ID of this peer has changed.

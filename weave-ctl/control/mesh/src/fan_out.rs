@@ -31,7 +31,7 @@ impl Mesh {
         let mut chosen = self.random_neighbours(self.config.name);
         let agrees = |name: PeerName| {
             let connection = self.connections.with_peer(name);
-            connection.is_some_and(|(_, c)| c.checksum == Some(self.checksum.value))
+            connection.is_some_and(|(_, c)| c.checksum == Some(self.checksum))
         };
         if let Some(records) = call.channels.get(channel).and_then(|c| c.reconcile()) {
             for name in chosen.extract_if(.., |name| agrees(*name)) {

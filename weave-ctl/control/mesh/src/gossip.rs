@@ -219,6 +219,10 @@ impl Mesh {
                 self.on_checksum(call, conn, clock, checksum);
                 Ok(())
             }
+            Message::Release => {
+                self.on_release(call, conn);
+                Ok(())
+            }
             Message::NameTaken(holder) => {
                 // A heartbeat proves to the neighbour that this process is alive.
                 if let Some(connection) = self.connections.get_mut(conn) {
@@ -480,11 +484,18 @@ impl Mesh {
 
     /// Sends the full state of every channel, each to a new random choice of neighbours.
     pub(super) fn gossip_everything(&mut self, call: &mut Call<'_>) {
-        self.update_checksum(call.now, call.channels);
+        self.update_checksum(call.channels);
+        let all_agree = self
+            .connections
+            .values()
+            .all(|c| c.checksum == Some(self.checksum));
         let relay = Relay::Periodic;
         self.relay(call, TOPOLOGY.into(), relay, Item::AllPeers);
         for name in call.channels.names() {
-            if let Some(data) = self.full_state(call, name) {
+            // Collecting the full state would read all records.
+            if all_agree && let Some(records) = call.channels.get(name).and_then(|c| c.reconcile()) {
+                self.connections.peers().for_each(|peer| records.up_to_date(peer));
+            } else if let Some(data) = self.full_state(call, name) {
                 self.relay(call, name.into(), relay, Item::Data(data));
             }
         }
@@ -503,6 +514,9 @@ impl Mesh {
 
     /// Forwards an item now, or after the recalculation of routes if one is pending.
     pub(super) fn relay(&mut self, call: &mut Call<'_>, channel: Arc<str>, relay: Relay, item: Item) {
+        if self.is_flooding() && self.flood_item(&channel, &item) {
+            return;
+        }
         if self.timers.routes.is_none() {
             self.relay_now(call, &channel, relay, item);
             return;

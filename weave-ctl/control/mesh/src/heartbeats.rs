@@ -9,21 +9,12 @@ use super::ConnId;
 use super::channel::Channels;
 use super::connection_table::Connection;
 use super::core::{Call, Mesh, Output};
-use super::reconcile::{digest, hash, mix, topology};
+use super::reconcile::{hash, mix};
 
 /// Interval of heartbeats to Weave Net, and to a peer that misses its turn.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// Time between a heartbeat of one weave peer and that of the other.
 pub const TURN: Duration = Duration::from_secs(8);
-/// Time for which a checksum is reused, because computing it reads all records.
-const CHECKSUM_LIFETIME: Duration = Duration::from_secs(4);
-
-/// Checksum of the versions of all records in all channels.
-#[derive(Debug, Default)]
-pub(super) struct Checksum {
-    pub(super) value: u64,
-    expires: Now,
-}
 
 impl Connection {
     /// Schedules the first heartbeat.
@@ -56,8 +47,8 @@ impl Mesh {
                 }
             }
         }
-        if needs_checksum && self.checksum.expires <= now {
-            self.update_checksum(now, call.channels);
+        if needs_checksum {
+            self.update_checksum(call.channels);
         }
     }
 
@@ -80,21 +71,14 @@ impl Mesh {
         }
     }
 
-    pub(super) fn update_checksum(&mut self, now: Now, channels: &mut dyn Channels) {
-        let mut sums = digest(&topology::versions(&self.peers), 1);
+    /// Computes the checksum of the versions of all records in all channels.
+    pub(super) fn update_checksum(&mut self, channels: &mut dyn Channels) {
+        self.checksum = self.peers.checksum().0;
         for name in channels.names() {
             if let Some(records) = channels.get(name).and_then(|c| c.reconcile()) {
                 let salt = hash(name.as_bytes()) ^ u64::from(records.scope());
-                sums.extend(
-                    digest(&records.versions(), 1)
-                        .into_iter()
-                        .map(|sum| mix(sum ^ salt)),
-                );
+                self.checksum = self.checksum.wrapping_add(mix(records.checksum().0 ^ salt));
             }
         }
-        self.checksum = Checksum {
-            value: sums.into_iter().fold(0, u64::wrapping_add),
-            expires: now + CHECKSUM_LIFETIME,
-        };
     }
 }

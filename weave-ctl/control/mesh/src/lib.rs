@@ -19,6 +19,9 @@
 //!    BPF map.
 //! 5. Gossip then runs over the TCP connection: topology, address ring, names.
 //!
+//! **Large clusters** form a partial mesh: each peer has a few random neighbours (`neighbours.rs`, `pruning.rs`) and announces
+//! changed records to all of them (`flooding.rs`).
+//!
 //! **Dead hosts** are detected by TCP, when a message or a keepalive probe stays unacknowledged (wire.md 12.5).
 //!
 //! **Encryption.** With a password, both peers exchange new X25519 keys. The session key is the SHA-256 hash of the
@@ -84,6 +87,7 @@ pub mod crypto;
 mod dialling;
 pub mod events;
 mod fan_out;
+mod flooding;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod gob;
@@ -95,9 +99,10 @@ pub mod message;
 pub mod name_claim;
 pub(crate) mod name_collisions;
 pub(crate) mod name_resolution;
-mod neighbours;
+pub mod neighbours;
 pub mod outgoing;
 pub mod peers;
+pub mod pruning;
 pub(crate) mod queue;
 pub mod reconcile;
 pub mod record_set;

@@ -67,6 +67,8 @@ pub enum Message {
     Password(Proof),
     /// Tag 19, not sent to Weave Net: proof of the sender's host key, on a connection that was made with a password.
     Key(String),
+    /// Tag 20, only in a partial mesh: the sender does not need the connection.
+    Release,
 }
 
 const HEARTBEAT: u8 = 0;
@@ -81,6 +83,8 @@ const NAME_TAKEN: u8 = 16;
 const PASSWORD: u8 = 18;
 /// Not part of Weave Net's protocol.
 const KEY: u8 = 19;
+/// Not part of Weave Net's protocol.
+const RELEASE: u8 = 20;
 
 impl Message {
     /// Decodes a message body (without length, decrypted).
@@ -112,6 +116,7 @@ impl Message {
             NAME_TAKEN => NameHolder::decode(payload)?.map(|holder| Self::NameTaken(Box::new(holder))),
             PASSWORD => payload.try_into().ok().map(Proof::from_bytes).map(Self::Password),
             KEY => String::from_utf8(payload.to_vec()).ok().map(Self::Key),
+            RELEASE => Some(Self::Release),
             _ => None,
         })
     }
@@ -137,6 +142,7 @@ impl Message {
             Self::Reconcile(payload) => [&[RECONCILE], payload.as_slice()].concat(),
             Self::NameTaken(holder) => [&[NAME_TAKEN], holder.encode().as_slice()].concat(),
             Self::Password(proof) => [&[PASSWORD], proof.as_bytes().as_slice()].concat(),
+            Self::Release => vec![RELEASE],
             Self::Key(proof) => [&[KEY], proof.as_bytes()].concat(),
         }
     }

@@ -1,41 +1,222 @@
-//! Choice of neighbours: all peers in a small cluster, a few in a large one.
+//! Choice of neighbours: all peers in a small cluster, a few in a large one (wire.md 5.5).
+//!
+//! A peer of a *partial mesh* dials random peers while it has fewer than [`MIN_NEIGHBOURS`], and otherwise only those whose
+//! traffic needs a connection. The result is a random graph, which has short paths and stays connected when many peers fail.
+//! `pruning` ends surplus connections.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
 
+use rand::seq::{IteratorRandom, SliceRandom};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
-use super::core::Mesh;
+use super::core::{Mesh, Output};
+use super::peers::MAX_PEERS;
+use super::summary::PeerSummary;
+use super::udp::TOPOLOGY_ADDRESS;
+
+/// Number of neighbours below which a peer of a partial mesh dials further ones.
+pub const MIN_NEIGHBOURS: usize = 4;
+/// Number of neighbours above which it releases some, not counting those that traffic needs.
+pub const MAX_NEIGHBOURS: usize = 8;
+/// Time between the first two samples. It doubles with each further one.
+const FIRST_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest time between samples of neighbours. A peer that can reach only a few others never stops looking.
+const LONGEST_NEIGHBOUR_INTERVAL: Duration = Duration::from_secs(300);
+/// Longest time between samples of absent peers.
+const LONGEST_SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+/// Longest time for which a sample is dialled. It suffices for hole punching.
+const SAMPLE_LIFETIME: Duration = Duration::from_secs(20);
+
+/// A few of many possible targets, which are replaced at growing intervals.
+#[derive(Debug, Default)]
+struct Sample {
+    peers: BTreeSet<PeerName>,
+    direct: BTreeSet<SocketAddr>,
+    expires: Now,
+    /// Time of the next draw; `None` before the first.
+    next_at: Option<Now>,
+    draws: u32,
+}
+
+impl Sample {
+    /// Empties an expired sample. Returns whether the next one is to be drawn now.
+    fn advance(&mut self, now: Now, longest: Duration) -> bool {
+        let is_due = self.next_at.is_none_or(|at| at <= now);
+        if is_due || self.expires <= now {
+            self.peers.clear();
+            self.direct.clear();
+        }
+        if is_due {
+            let interval = FIRST_INTERVAL.saturating_mul(2_u32.saturating_pow(self.draws));
+            self.next_at = Some(now + interval.min(longest));
+            self.expires = now + SAMPLE_LIFETIME;
+            self.draws = self.draws.wrapping_add(1);
+        }
+        is_due
+    }
+
+    fn next_deadline(&self) -> Option<Now> {
+        let is_empty = self.peers.is_empty() && self.direct.is_empty();
+        self.next_at
+            .map(|at| if is_empty { at } else { at.min(self.expires) })
+    }
+
+    /// Ends the back-off.
+    fn hurry(&mut self, now: Now) {
+        self.draws = 0;
+        self.next_at = self.next_at.map(|at| at.min(now + FIRST_INTERVAL));
+    }
+}
 
 /// State of the choice.
 #[derive(Debug, Default)]
 pub(super) struct Neighbours {
-    /// `None` for a full mesh of any size.
-    full_mesh_limit: Option<usize>,
     /// Peers whose traffic needs a connection.
-    needed: BTreeSet<PeerName>,
+    pub(super) needed: BTreeSet<PeerName>,
+    /// Peers of the topology that are dialled for lack of neighbours.
+    chosen: Sample,
+    /// Remembered and direct peers that are dialled because the topology lacks them.
+    sought: Sample,
+}
+
+impl Neighbours {
+    /// Time at which a sample changes.
+    pub(super) fn next_deadline(&self) -> Option<Now> {
+        let deadlines = [self.chosen.next_deadline(), self.sought.next_deadline()];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Draws new samples soon, because a connection was lost or the host's network has changed.
+    pub(super) fn hurry(&mut self, now: Now) {
+        self.chosen.hurry(now);
+        self.sought.hurry(now);
+    }
+
+    /// Peers of the topology with which a partial mesh wants a connection.
+    pub(super) fn wanted(&self) -> impl Iterator<Item = PeerName> {
+        self.needed.union(&self.chosen.peers).copied()
+    }
+
+    pub(super) fn wants(&self, peer: PeerName) -> bool {
+        self.needed.contains(&peer) || self.chosen.peers.contains(&peer)
+    }
+
+    /// Adds a direct peer that the user has just named to the sample.
+    pub(super) fn seek(&mut self, now: Now, address: SocketAddr) {
+        self.sought.direct.insert(address);
+        self.sought.expires = now + SAMPLE_LIFETIME;
+        self.sought.next_at = Some(self.sought.expires);
+    }
+}
+
+/// Returns the number of peers that have dialled this one by TCP.
+fn accepted(peer: &PeerSummary) -> usize {
+    let links = peer.connections.iter();
+    links
+        .filter(|link| !link.outbound && link.remote_addr != TOPOLOGY_ADDRESS)
+        .count()
 }
 
 impl Mesh {
-    /// Sets the largest number of peers that form a full mesh. Must precede the first input.
+    /// Publishes the largest number of peers with which this one wants a full mesh. The highest limit in the cluster
+    /// applies, and a peer that publishes none, like Weave Net, keeps the mesh full. Must precede the first input.
     pub fn set_full_mesh_limit(&mut self, limit: usize) {
-        self.neighbours.full_mesh_limit = Some(limit);
+        let limit = u32::try_from(limit).unwrap_or(u32::MAX);
+        self.peers.change_own(|own| own.full_mesh_limit = Some(limit));
     }
 
-    /// Returns whether each peer connects to only a few others.
+    /// Returns whether each peer connects to only a few others, and floods share one spanning tree. It depends on the
+    /// topology alone, and changes with [`Output::RoutesChanged`].
     #[must_use]
     pub fn is_partial(&self) -> bool {
-        let limit = self.neighbours.full_mesh_limit;
-        limit.is_some_and(|limit| self.peers.len() > limit)
+        self.routes.is_partial()
     }
 
     /// Sets whether the traffic with a peer needs a connection, which a partial mesh then dials and keeps.
     pub fn set_needed(&mut self, now: Now, peer: PeerName, is_needed: bool) {
-        if is_needed {
-            self.neighbours.needed.insert(peer);
+        let needed = &mut self.neighbours.needed;
+        let has_changed = if is_needed {
+            needed.len() < MAX_PEERS && needed.insert(peer)
         } else {
-            self.neighbours.needed.remove(&peer);
+            needed.remove(&peer)
+        };
+        if has_changed && self.peers.is_partial() {
+            self.timers.dial = Some(now);
         }
-        self.timers.dial = Some(now);
+    }
+
+    /// Chooses peers to dial if a partial mesh has too few neighbours.
+    pub(super) fn choose_neighbours(&mut self, now: Now) {
+        let count = self.connections.len();
+        let lacking = MIN_NEIGHBOURS.saturating_sub(count).min(self.targets.room(count));
+        if lacking == 0 || !self.peers.is_partial() || !self.config.discovery {
+            self.neighbours.chosen = Sample::default();
+            return;
+        }
+        let earlier = self.neighbours.chosen.peers.clone();
+        if self.neighbours.chosen.advance(now, LONGEST_NEIGHBOUR_INTERVAL) {
+            let is_candidate = |peer: &&PeerSummary| {
+                peer.name != self.config.name && self.connections.id_of(peer.name).is_none()
+            };
+            let mut candidates = Vec::from_iter(self.peers.iter().filter(is_candidate));
+            candidates.shuffle(&mut self.rng);
+            // Most peers may be behind NAT, so every other sample is of those that are known to accept connections.
+            if self.neighbours.chosen.draws.is_multiple_of(2) {
+                candidates.sort_by_cached_key(|peer| Reverse(accepted(peer).min(MAX_NEIGHBOURS)));
+            } else {
+                candidates.sort_by_key(|peer| peer.connections.len() >= MAX_NEIGHBOURS);
+            }
+            let names = candidates.iter().map(|peer| peer.name);
+            self.neighbours.chosen.peers = names.take(lacking).collect();
+        }
+        // The first sample is left to TCP, which mostly succeeds.
+        if self.neighbours.chosen.draws > 1 && self.neighbours.chosen.peers != earlier {
+            self.out.push(Output::WantedChanged);
+            self.udp.deadline = Some(now);
+        }
+    }
+
+    /// Returns the lost peers to dial, the latest loss first, and decides which direct peers are dialled.
+    ///
+    /// In a large cluster these are the former neighbours and a sample. The sample is drawn from all remembered peers, and
+    /// loses those that are present: a single peer that restarts is then not dialled by the whole cluster.
+    pub(super) fn choose_absent(&mut self, now: Now) -> Vec<PeerName> {
+        let is_present = |name: PeerName| self.peers.get(name).is_some();
+        let mut lost = Vec::from_iter(self.address_book.absent(is_present));
+        lost.sort_by_key(|peer| Reverse((peer.lost.is_none(), peer.seen)));
+        let limit = self.peers.full_mesh_limit();
+        let is_large = self.peers.len() + lost.len() > limit;
+        let has_many_direct = self.config.discovery && self.targets.direct_addresses().count() > limit;
+        let sought = &mut self.neighbours.sought;
+        if !is_large || lost.is_empty() && !has_many_direct {
+            *sought = Sample::default();
+        } else if sought.advance(now, LONGEST_SEARCH_INTERVAL) {
+            sought.peers =
+                BTreeSet::from_iter(self.address_book.names().sample(&mut self.rng, MIN_NEIGHBOURS));
+            let direct = self.targets.direct_addresses();
+            sought.direct = BTreeSet::from_iter(direct.sample(&mut self.rng, MIN_NEIGHBOURS));
+            for address in self.peers.iter().flat_map(|peer| &peer.addresses) {
+                sought.direct.remove(address);
+            }
+        }
+        if is_large {
+            let dialled = lost.iter().filter(|peer| peer.dialled.is_some());
+            let latest = Vec::from_iter(dialled.map(|peer| peer.name).take(MIN_NEIGHBOURS));
+            lost.retain(|peer| latest.contains(&peer.name) || sought.peers.contains(&peer.name));
+        }
+        self.targets.is_pacing_direct = has_many_direct;
+        self.targets.resting.clear();
+        if self.config.discovery && self.peers.is_partial() {
+            let rests = |address: &SocketAddr| {
+                self.targets.answered_at(*address).is_some_and(is_present)
+                    || has_many_direct && !sought.direct.contains(address)
+            };
+            self.targets.resting = self.targets.direct_addresses().filter(rests).collect();
+        }
+        lost.iter().map(|peer| peer.name).collect()
     }
 }

@@ -95,7 +95,7 @@ impl Mesh {
                 Next::Heartbeat if connection.reconciles => {
                     let heartbeat = Message::Checksum {
                         clock: unix_now,
-                        checksum: self.checksum.value,
+                        checksum: self.checksum,
                     };
                     Some(heartbeat.encode())
                 }

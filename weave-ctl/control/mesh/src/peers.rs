@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weave_types::name::PeerName;
 
+use super::reconcile::Checksum;
 use super::reconcile::history::History;
+use super::reconcile::topology::record_version;
 use super::short_ids::{Effect, ShortIds};
 use super::summary::{ConnectionSummary, PeerSummary};
 use super::{records, serial};
@@ -37,12 +39,44 @@ pub(crate) struct Applied {
     pub(crate) refused: usize,
 }
 
+/// Sums over all records, kept current so that nobody has to read the whole table.
+#[derive(Debug, Default)]
+struct Totals {
+    links: usize,
+    checksum: Checksum,
+    /// Number of published records with each full mesh limit.
+    limits: BTreeMap<u32, usize>,
+}
+
+impl Totals {
+    fn add(&mut self, peer: &PeerSummary) {
+        self.links += peer.connections.len();
+        if let Some(version) = record_version(peer) {
+            self.checksum.add(peer.name.as_u64(), version);
+            *self
+                .limits
+                .entry(peer.full_mesh_limit.unwrap_or(u32::MAX))
+                .or_default() += 1;
+        }
+    }
+
+    fn remove(&mut self, peer: &PeerSummary) {
+        self.links -= peer.connections.len();
+        if let Some(version) = record_version(peer) {
+            self.checksum.remove(peer.name.as_u64(), version);
+            let limit = peer.full_mesh_limit.unwrap_or(u32::MAX);
+            let others = self.limits.remove(&limit).filter(|count| *count > 1);
+            self.limits.extend(others.map(|count| (limit, count - 1)));
+        }
+    }
+}
+
 /// Topology table. One entry is the local peer's own.
 #[derive(Debug)]
 pub(crate) struct Peers {
     own: PeerName,
     table: BTreeMap<PeerName, PeerSummary>,
-    links: usize,
+    totals: Totals,
     short_ids: ShortIds,
     history: BTreeMap<PeerName, History>,
     /// Peers that get no entry, even if others are connected to them.
@@ -58,12 +92,13 @@ impl Peers {
         if let Some(id) = own.short_id {
             short_ids.claim(id, own.name);
         }
-        let links = own.connections.len();
+        let mut totals = Totals::default();
+        totals.add(&own);
         Self {
             own: own.name,
             history: BTreeMap::from([(own.name, History::new(&own))]),
             table: BTreeMap::from([(own.name, own)]),
-            links,
+            totals,
             short_ids,
             excluded: BTreeSet::new(),
         }
@@ -90,6 +125,25 @@ impl Peers {
     #[must_use]
     pub(crate) fn len(&self) -> usize {
         self.table.len()
+    }
+
+    /// Returns the checksum of the versions of all records.
+    #[must_use]
+    pub(crate) fn checksum(&self) -> Checksum {
+        self.totals.checksum
+    }
+
+    /// Returns the largest number of peers with which any peer wants a full mesh.
+    #[must_use]
+    pub(crate) fn full_mesh_limit(&self) -> usize {
+        let highest = self.totals.limits.last_key_value();
+        highest.map_or(u32::MAX, |(limit, _)| *limit) as usize
+    }
+
+    /// Returns whether there are too many peers for a full mesh.
+    #[must_use]
+    pub(crate) fn is_partial(&self) -> bool {
+        self.len() > self.full_mesh_limit()
     }
 
     /// Returns whether the table has no room for another peer.
@@ -133,7 +187,8 @@ impl Peers {
             change(own);
             own.connections.sort_by_key(|c| c.name);
             own.version = own.version.wrapping_add(1);
-            self.links = self.links - before.connections.len() + own.connections.len();
+            self.totals.remove(&before);
+            self.totals.add(own);
             if let Some(history) = self.history.get_mut(&self.own) {
                 history.record_change(&before, own);
             }
@@ -156,6 +211,7 @@ impl Peers {
         }
         truncate_text(&mut peer.nickname, MAX_NICKNAME);
         let effect = peer.short_id.map(|id| self.short_ids.claim(id, peer.name));
+        self.totals.add(&peer);
         self.table.insert(peer.name, peer);
         effect
     }
@@ -208,12 +264,12 @@ impl Peers {
         let name = summary.name;
         let old = self.get(name);
         let (old_id, old_links) = old.map_or((None, 0), |p| (p.short_id, p.connections.len()));
-        // A record that has passed through Weave Net has lost its addresses.
-        if let Some(old) = old
-            && old.uid == summary.uid
-            && summary.addresses.is_empty()
-        {
-            summary.addresses.clone_from(&old.addresses);
+        // A record that has passed through Weave Net has lost its addresses and its limit.
+        if let Some(old) = old.filter(|old| old.uid == summary.uid) {
+            summary.full_mesh_limit = summary.full_mesh_limit.or(old.full_mesh_limit);
+            if summary.addresses.is_empty() {
+                summary.addresses.clone_from(&old.addresses);
+            }
         }
         if old_id != summary.short_id {
             let released = old_id.map(|id| self.short_ids.release(id, name));
@@ -223,13 +279,15 @@ impl Peers {
         truncate_text(&mut summary.nickname, MAX_NICKNAME);
         let links = std::mem::take(&mut summary.connections);
         summary.connections = self.admit_links(name, links, old_links, applied);
-        self.links = self.links - old_links + summary.connections.len();
+        self.totals.add(&summary);
         let history = self.history.entry(name);
         match self.table.get(&name) {
             Some(old) => history.or_default().record_change(old, &summary),
             None => *history.or_default() = History::new(&summary),
         }
-        self.table.insert(name, summary);
+        if let Some(old) = self.table.insert(name, summary) {
+            self.totals.remove(&old);
+        }
     }
 
     /// Returns the connections that can be stored, sorted. Unknown remote ends are added as placeholders: records that
@@ -244,7 +302,7 @@ impl Peers {
         let given = links.len();
         links.sort_by_key(|l| l.name);
         links.dedup_by_key(|l| l.name);
-        let room = (MAX_LINKS + freed).saturating_sub(self.links);
+        let room = (MAX_LINKS + freed).saturating_sub(self.totals.links);
         let mut kept = Vec::with_capacity(links.len().min(room));
         for mut link in links {
             if link.name == from || kept.len() >= room {
@@ -288,7 +346,7 @@ impl Peers {
         let removed: Vec<PeerSummary> = gone.map(|(_, peer)| peer).collect();
         let mut effects = Vec::new();
         for peer in &removed {
-            self.links -= peer.connections.len();
+            self.totals.remove(peer);
             self.history.remove(&peer.name);
             effects.extend(peer.short_id.map(|id| self.short_ids.release(id, peer.name)));
         }
@@ -307,7 +365,10 @@ fn is_newer(received: &PeerSummary, known: &PeerSummary) -> bool {
     }
     match order(received.version, known.version).then(received.uid.cmp(&known.uid)) {
         Ordering::Greater => true,
-        Ordering::Equal => received.short_id.is_some() && known.short_id.is_none(),
+        Ordering::Equal => {
+            received.short_id.is_some() && known.short_id.is_none()
+                || received.full_mesh_limit.is_some() && known.full_mesh_limit.is_none()
+        }
         Ordering::Less => false,
     }
 }
@@ -347,6 +408,7 @@ mod tests {
             short_id: short.and_then(ShortId::new),
             connections: links.iter().map(link).collect(),
             addresses: Vec::new(),
+            full_mesh_limit: None,
         }
     }
 
@@ -466,9 +528,9 @@ mod tests {
         for n in 10..2000 {
             peers.apply(vec![summary(n, 1, 1, None, &many[..1000])]);
         }
-        assert!(peers.links <= MAX_LINKS);
+        assert!(peers.totals.links <= MAX_LINKS);
         assert_eq!(
-            peers.links,
+            peers.totals.links,
             peers.iter().map(|p| p.connections.len()).sum::<usize>()
         );
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use weave_types::name::PeerName;
 
 use crate::channel::{Channel, ChannelContext, GossipData, Neighbour, Rejected, Relayed};
-use crate::reconcile::{Reconcile, Version, Versions};
+use crate::reconcile::{Checksum, Reconcile, Version, Versions};
 use crate::records::Limits;
 
 /// Keys of records. They are the [`GossipData`] of a [`RecordSet`].
@@ -21,6 +21,11 @@ pub trait RecordSet {
     fn keys(&self) -> Keys;
     /// Version of a record.
     fn version(&self, key: u64) -> Option<Version>;
+    /// Checksum of all versions; see [`Reconcile::checksum`].
+    fn sum(&self) -> Checksum {
+        let keys = self.keys().into_iter();
+        keys.filter_map(|key| Some((key, self.version(key)?))).collect()
+    }
     /// Keys of the records that have changed and have not been announced to neighbours that reconcile.
     fn unannounced(&mut self) -> &mut Keys;
     /// Merges the records of a message. Returns the keys of those to pass on in a broadcast, and of the new ones.
@@ -135,6 +140,10 @@ impl<T: RecordSet> Reconcile for T {
     fn versions(&self) -> Versions {
         let keys = self.keys().into_iter();
         keys.filter_map(|key| Some((key, self.version(key)?))).collect()
+    }
+
+    fn checksum(&self) -> Checksum {
+        self.sum()
     }
 
     fn record_version(&self, key: u64) -> Option<Version> {

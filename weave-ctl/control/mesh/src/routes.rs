@@ -58,6 +58,14 @@ impl Graph {
 /// First hop towards each peer, `None` if unreachable; the start leads to itself.
 type Hops = Vec<Option<u32>>;
 
+/// Position of this peer in the spanning tree that all floods of a partial mesh follow.
+#[derive(Debug, Default)]
+struct SharedTree {
+    /// First hop along the tree towards each peer.
+    hops: Hops,
+    neighbours: Vec<PeerName>,
+}
+
 /// Routing tables of one peer for one state of the topology. Peers are numbered in the order of their names,
 /// because that order decides between equal paths.
 #[derive(Debug, Default)]
@@ -72,6 +80,8 @@ pub(crate) struct Routes {
     unicast_all: Hops,
     weights: Vec<(PeerName, u32)>,
     cache: HashMap<(PeerName, Edges), Tree>,
+    /// The tree of all floods; `None` in a full mesh, where each origin has its own.
+    shared_tree: Option<SharedTree>,
 }
 
 impl Routes {
@@ -116,14 +126,71 @@ impl Routes {
             routes.unicast = search(&routes.established, own, None).hops;
             routes.unicast_all = search(&routes.all, own, None).hops;
             routes.weights = routes.weigh();
+            routes.shared_tree = peers.is_partial().then(|| routes.span(own));
         }
         routes
+    }
+
+    /// Computes the shared tree: the broadcast tree of the reachable peer with the lowest name.
+    fn span(&self, own: u32) -> SharedTree {
+        let root = self.unicast.iter().position(Option::is_some).unwrap_or_default();
+        let parents = search(&self.established, root as u32, None).parents;
+        let parent = |peer: u32| parents.get(peer as usize).copied().flatten();
+        let mut tree = Graph::default();
+        for peer in 0..self.established.len() as u32 {
+            let is_branch = |other: &&u32| parent(peer) == Some(**other) || parent(**other) == Some(peer);
+            tree.list
+                .extend(self.established.neighbours(peer).iter().filter(is_branch));
+            tree.close();
+        }
+        let neighbours = tree.neighbours(own).iter();
+        SharedTree {
+            hops: search(&tree, own, None).hops,
+            neighbours: neighbours.filter_map(|hop| self.name_of_hop(*hop)).collect(),
+        }
+    }
+
+    /// Returns whether the tables are those of a partial mesh.
+    #[must_use]
+    pub(crate) fn is_partial(&self) -> bool {
+        self.shared_tree.is_some()
+    }
+
+    /// Returns whether the connection with a neighbour is part of the shared tree.
+    #[must_use]
+    pub(crate) fn is_in_shared_tree(&self, neighbour: PeerName) -> bool {
+        let shared = self.shared_tree.as_ref();
+        shared.is_some_and(|tree| tree.neighbours.contains(&neighbour))
+    }
+
+    /// Other reachable peers, each with the first hop of floods towards it. In a full mesh that is the hop of unicasts, as
+    /// both come from the same search.
+    pub(crate) fn flood_branches(&self) -> impl Iterator<Item = (PeerName, PeerName)> {
+        let hops = self.shared_tree.as_ref().map_or(&self.unicast, |tree| &tree.hops);
+        let hops = self.names.iter().zip(hops);
+        hops.filter_map(|(to, hop)| Some((*to, self.name_of_hop((*hop)?)?)))
+    }
+
+    /// Returns the tree along which the data frames that a peer broadcasts travel.
+    pub(crate) fn data_tree(&mut self, origin: PeerName) -> Option<Tree> {
+        let Some(shared) = &self.shared_tree else {
+            return self.tree(origin, Edges::Established).cloned();
+        };
+        let hop = (*shared.hops.get(self.names.binary_search(&origin).ok()?)?)?;
+        let from = self.name_of_hop(hop);
+        let to = shared.neighbours.iter().filter(|name| Some(**name) != from);
+        Some(Tree {
+            from,
+            to: to.copied().collect(),
+        })
     }
 
     /// Returns whether data frames take the same paths to the same processes in both tables.
     #[must_use]
     pub(crate) fn same_for_data(&self, other: &Self) -> bool {
-        self.data_edges().eq(other.data_edges()) && self.reachable_uids().eq(other.reachable_uids())
+        self.is_partial() == other.is_partial()
+            && self.data_edges().eq(other.data_edges())
+            && self.reachable_uids().eq(other.reachable_uids())
     }
 
     fn reachable_uids(&self) -> impl Iterator<Item = u64> {
@@ -183,7 +250,10 @@ impl Routes {
             let list = if is_reached { graph.neighbours(own) } else { &[] };
             let name = |q: u32| names.get(q as usize).copied();
             Tree {
-                from: found.before_stop.and_then(name),
+                from: found
+                    .parents
+                    .get(own as usize)
+                    .and_then(|parent| name((*parent)?)),
                 to: list.iter().filter(unreached).filter_map(|q| name(*q)).collect(),
             }
         });
@@ -195,7 +265,7 @@ impl Routes {
         let reachable: Vec<PeerName> = self.unicast().map(|(name, _)| name).collect();
         reachable
             .into_iter()
-            .filter_map(|origin| Some((origin, self.tree(origin, Edges::Established)?.clone())))
+            .filter_map(|origin| Some((origin, self.data_tree(origin)?)))
             .collect()
     }
 
@@ -224,8 +294,8 @@ impl Routes {
 /// Result of [`search`].
 struct SearchResult {
     hops: Hops,
-    /// Predecessor of the stop peer on the path.
-    before_stop: Option<u32>,
+    /// Predecessor of each peer on its path.
+    parents: Vec<Option<u32>>,
 }
 
 /// Breadth-first search from a peer, each level in order of names, until the stop peer is reached.
@@ -236,7 +306,7 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
     }
     let mut level = vec![from];
     let mut reached = 1;
-    let mut before_stop = None;
+    let mut parents = vec![None; graph.len()];
     // In a full mesh, all peers are reached after the first level.
     'levels: while !level.is_empty() && reached < graph.len() {
         level.sort_unstable();
@@ -250,14 +320,14 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
                     *hop = if peer == from { Some(*neighbour) } else { via };
                     level.push(*neighbour);
                     reached += 1;
-                    if stop == Some(*neighbour) {
-                        before_stop = Some(peer);
+                    if let Some(parent) = parents.get_mut(*neighbour as usize) {
+                        *parent = Some(peer);
                     }
                 }
             }
         }
     }
-    SearchResult { hops, before_stop }
+    SearchResult { hops, parents }
 }
 
 #[cfg(test)]
@@ -291,6 +361,7 @@ mod tests {
                 })
                 .collect(),
             addresses: Vec::new(),
+            full_mesh_limit: None,
         };
         let own_summary = links.iter().find(|l| l.0 == own).map(summary).unwrap();
         let mut peers = Peers::new(own_summary);

@@ -61,6 +61,12 @@ impl Mesh {
         self.peers.iter()
     }
 
+    /// Number of known peers, including this one.
+    #[must_use]
+    pub fn peer_count(&self) -> usize {
+        self.peers.len()
+    }
+
     /// Returns the record of a peer.
     #[must_use]
     pub fn peer(&self, name: PeerName) -> Option<&PeerSummary> {
@@ -80,12 +86,18 @@ impl Mesh {
 
     /// Neighbours to which this peer forwards the data frames that `origin` broadcasts.
     pub fn broadcast_hops(&mut self, origin: PeerName) -> Vec<PeerName> {
-        self.routes.broadcast(origin, Edges::Established).to_vec()
+        self.routes.data_tree(origin).unwrap_or_default().to
     }
 
     /// Broadcast trees for data frames, by originator.
     pub fn broadcast_routes(&mut self) -> BTreeMap<PeerName, Tree> {
         self.routes.broadcasts()
+    }
+
+    /// Returns each reachable peer with the neighbour through which floods from this peer reach it. Whatever the origin, a
+    /// neighbour passes a flood only to peers that are listed with it.
+    pub fn flood_branches(&self) -> impl Iterator<Item = (PeerName, PeerName)> {
+        self.routes.flood_branches()
     }
 
     /// Peers that are reachable now.

@@ -22,6 +22,8 @@ pub struct PeerSummary {
     pub connections: Vec<ConnectionSummary>,
     /// Addresses at which the peer says that it listens. Weave Net's format has no room for them.
     pub addresses: Vec<SocketAddr>,
+    /// Largest number of peers with which the peer wants a full mesh; `None` for any number, as in Weave Net's format.
+    pub full_mesh_limit: Option<u32>,
 }
 
 impl PeerSummary {
@@ -35,6 +37,7 @@ impl PeerSummary {
             short_id,
             connections: Vec::new(),
             addresses: Vec::new(),
+            full_mesh_limit: None,
         }
     }
 
@@ -150,6 +153,7 @@ pub(crate) fn decode_topology(payload: &[u8], skipped: &mut u64) -> Result<Vec<P
             },
             connections,
             addresses: Vec::new(),
+            full_mesh_limit: None,
         });
     }
     Ok(peers)

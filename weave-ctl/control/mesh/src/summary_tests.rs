@@ -70,6 +70,7 @@ fn host1() -> PeerSummary {
             established: true,
         }],
         addresses: Vec::new(),
+        full_mesh_limit: None,
     }
 }
 
@@ -83,6 +84,7 @@ fn worked_example() {
         short_id: ShortId::new(0xabc),
         connections: vec![],
         addresses: Vec::new(),
+        full_mesh_limit: None,
     };
     assert_eq!(
         decode_topology(&vector("topology-one"), &mut 0).unwrap(),
@@ -243,7 +245,7 @@ prop_compose! {
               connections in prop::collection::vec(connection(), 0..5)) -> PeerSummary
     {
         let short_id = short_id.and_then(ShortId::new);
-        PeerSummary { name, nickname, uid, version, short_id, connections, addresses: Vec::new() }
+        PeerSummary { name, nickname, uid, version, short_id, connections, addresses: Vec::new(), full_mesh_limit: None }
     }
 }
 

@@ -27,6 +27,7 @@ use weave_types::socket_address::with_port;
 
 pub use self::extra_attempts::Effort;
 use super::name_resolution::PendingLookups;
+use super::neighbours::MIN_NEIGHBOURS;
 use super::token_bucket::{Rate, TokenBucket};
 
 /// First interval between two attempts. Random jitter is added to all intervals.
@@ -190,6 +191,10 @@ pub(crate) struct Targets {
     retried_at: Option<Now>,
     /// Address families of this host. Direct peers are dialled in any case, so that the user sees the error.
     pub(super) families: Families,
+    /// Direct peers that a partial mesh does not dial for being direct.
+    pub(super) resting: BTreeSet<SocketAddr>,
+    /// Whether direct peers are dialled a few at a time, because there are too many for a full mesh.
+    pub(super) is_pacing_direct: bool,
 }
 
 impl Targets {
@@ -207,6 +212,8 @@ impl Targets {
             is_alone: false,
             retried_at: None,
             families: Families::default(),
+            resting: BTreeSet::new(),
+            is_pacing_direct: false,
         }
     }
 
@@ -257,6 +264,11 @@ impl Targets {
     #[must_use]
     pub(crate) fn is_direct(&self, addr: SocketAddr) -> bool {
         self.direct.iter().any(|d| self.address(d) == addr)
+    }
+
+    /// Returns the peer that last answered at a target.
+    pub(crate) fn answered_at(&self, addr: SocketAddr) -> Option<PeerName> {
+        self.targets.get(&addr)?.answered
     }
 
     /// All targets.
@@ -375,6 +387,17 @@ impl Targets {
         }
     }
 
+    /// Records that both ends have agreed to close the connection to a target.
+    pub(crate) fn record_release(&mut self, now: Now, addr: SocketAddr) {
+        if let Some(target) = self.targets.get_mut(&addr) {
+            *target = Target {
+                state: State::Suspended,
+                answered: target.answered,
+                ..Target::new(now)
+            };
+        }
+    }
+
     /// Records the end of an attempt or a connection, and schedules the next attempt.
     pub(crate) fn record_end(
         &mut self,
@@ -432,7 +455,7 @@ impl Targets {
         for peer in &self.direct {
             let addr = self.address(peer);
             direct.insert(addr);
-            if self.needs_dialling(peer, addr, links) {
+            if !self.resting.contains(&addr) && self.needs_dialling(peer, addr, links) {
                 valid.insert(addr);
             }
         }
@@ -453,12 +476,20 @@ impl Targets {
             _ => MAX_ATTEMPTS.min(room.div_ceil(2)),
         };
         let max_dials = max_attempts.saturating_sub(attempts.count());
-        let others = self
+        let due_targets = self
             .targets
             .iter()
-            .filter(|(addr, t)| due(t) && valid.contains(addr) && !direct.contains(addr));
+            .filter(|(addr, t)| due(t) && valid.contains(addr));
+        let (due_direct, others): (Vec<_>, Vec<_>) = due_targets
+            .map(|(addr, _)| *addr)
+            .partition(|addr| direct.contains(addr));
         // A random sample, so that not all peers dial the same addresses.
-        let chosen = BTreeSet::from_iter(others.map(|(addr, _)| *addr).sample(rng, max_dials));
+        let mut chosen = BTreeSet::from_iter(others.into_iter().sample(rng, max_dials));
+        if self.is_pacing_direct {
+            chosen.extend(due_direct.into_iter().sample(rng, MIN_NEIGHBOURS));
+        } else {
+            chosen.extend(due_direct);
+        }
         let mut dial = Vec::new();
         let is_idle = |target: &Target| matches!(target.state, State::Waiting | State::Suspended);
         self.targets
@@ -473,12 +504,12 @@ impl Targets {
             }
             target.state = State::Waiting;
             if due(target) {
-                if self.limit > 0 && links.len() >= self.limit {
+                // A lost peer is dialled even at the limit, or a partition would last. Admission makes room for it.
+                if self.limit > 0 && links.len() >= self.limit && !self.remembered.contains(addr) {
                     target.error = Some(limit_reached(self.limit));
                     target.back_off(now, rng);
-                } else if !direct.contains(addr)
-                    && (!chosen.contains(addr)
-                        || target.answered.is_none() && !self.dials.take(now, DIAL_RATE))
+                } else if !chosen.contains(addr)
+                    || !direct.contains(addr) && target.answered.is_none() && !self.dials.take(now, DIAL_RATE)
                 {
                     target.try_at = Some(now + FIRST_INTERVAL);
                 } else {
@@ -508,7 +539,7 @@ impl Targets {
     }
 
     /// Address at which a direct peer is dialled, with the local port if the user gave none.
-    fn address(&self, peer: &ResolvedPeer) -> SocketAddr {
+    pub(super) fn address(&self, peer: &ResolvedPeer) -> SocketAddr {
         if peer.port_given {
             peer.addr
         } else {

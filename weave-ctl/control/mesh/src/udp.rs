@@ -45,8 +45,10 @@ const TURN: i64 = 50;
 /// Part of its turn for which the dialling end may stay silent, in seconds. That frees its port if an early datagram has
 /// occupied it in a Linux router, which takes 30 s.
 const SILENCE: i64 = 40;
-/// A host that has started since the last connection is silent in each turn. Others have kept their port unless the router has
-/// restarted, and are silent only once in this many seconds.
+/// Time for which a host that has started since the last connection is silent in each turn. Afterwards its port is free, and
+/// its own datagrams keep it.
+const SILENT_AFTER_START: Duration = Duration::from_secs(300);
+/// Other hosts have kept their port unless the router has restarted, and are silent only once in this many seconds.
 const RARE_SILENCE: i64 = 3600;
 /// Maximum number of saved addresses.
 const MAX_SAVED: usize = 256;
@@ -314,7 +316,6 @@ impl Mesh {
             return;
         }
         let target = saved.address;
-        let may_have_lost_port = !saved.is_from_this_run || call.unix_now.rem_euclid(RARE_SILENCE) < 2 * TURN;
         let has_coordinator = saved
             .coordinators
             .iter()
@@ -324,6 +325,8 @@ impl Mesh {
             due: call.now + SEARCH_DELAY,
         });
         if search.due <= call.now {
+            let has_just_started = !saved.is_from_this_run && call.now < search.since + SILENT_AFTER_START;
+            let may_have_lost_port = has_just_started || call.unix_now.rem_euclid(RARE_SILENCE) < 2 * TURN;
             let is_fast = call.now < search.since + FAST_SEARCH;
             let is_first_turn = call.unix_now.rem_euclid(2 * TURN) < TURN;
             let is_own_turn = is_first_turn == (self.config.name < peer);

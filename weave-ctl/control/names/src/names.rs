@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_mesh::channel::ChannelContext;
+use weave_mesh::reconcile::Checksum;
 use weave_mesh::records::{Limits, Provenance, Shares, correction};
 use weave_types::Now;
 use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
@@ -138,8 +139,10 @@ pub struct Names {
     domain: String,
     entries: BTreeMap<Arc<Id>, Stored>,
     by_key: BTreeMap<u64, Arc<Id>>,
-    /// Index of `entries` and `retained`.
-    by_addr: BTreeMap<IpAddr, Ids>,
+    by_origin: BTreeMap<PeerName, Ids>,
+    /// Index of `entries` and `retained`. The lists are sorted; most have one item, for which a set would be too large.
+    by_addr: BTreeMap<IpAddr, Vec<Arc<Id>>>,
+    pub(super) checksum: Checksum,
     /// Entries of peers that have vanished lately. None of them is in `entries`.
     retained: BTreeMap<Arc<Id>, Retained>,
     /// Peers in the topology that are leaving for good.
@@ -154,7 +157,8 @@ pub struct Names {
     local_changes: Ids,
     /// Time of the latest tick, merge or deletion; the age of tombstones is measured against it.
     latest: Now,
-    next_sweep: Now,
+    /// Time of the next removal of expired tombstones; `None` if there is no tombstone.
+    next_sweep: Option<Now>,
     /// Time of the next attempt to free space.
     next_make_room: Now,
     skipped: u64,
@@ -178,7 +182,9 @@ impl Names {
             domain: format!("{domain}."),
             entries: BTreeMap::new(),
             by_key: BTreeMap::new(),
+            by_origin: BTreeMap::new(),
             by_addr: BTreeMap::new(),
+            checksum: Checksum::default(),
             retained: BTreeMap::new(),
             departing: BTreeSet::new(),
             shares: Shares::new(local_peer, LIMITS),
@@ -187,7 +193,7 @@ impl Names {
             changed_answers: ChangedAnswers::default(),
             local_changes: Ids::new(),
             latest: Now::ZERO,
-            next_sweep: SWEEP_INTERVAL,
+            next_sweep: None,
             next_make_room: Now::ZERO,
             skipped: 0,
             last_warning: None,
@@ -258,11 +264,27 @@ impl Names {
 
     /// Marks the names of these peers as changed, because the peers have become reachable or unreachable.
     pub fn update_origins(&mut self, origins: &BTreeSet<PeerName>) {
-        let all = self.entries.keys().chain(self.retained.keys());
-        let theirs = all.filter(|id| origins.contains(&id.origin()));
+        if origins.is_empty() {
+            return;
+        }
+        let current = origins.iter().filter_map(|origin| self.by_origin.get(origin));
+        let retained = self.retained.keys().filter(|id| origins.contains(&id.origin()));
+        let theirs = current.flatten().chain(retained);
         self.changed_answers
             .names
             .extend(theirs.map(|id| Arc::clone(id.lower())));
+    }
+
+    /// Returns the entries of one peer in storage order, tombstones included.
+    fn of_origin(&self, origin: PeerName) -> impl Iterator<Item = (&Arc<Id>, State)> {
+        let ids = self.by_origin.get(&origin).into_iter().flatten();
+        ids.filter_map(|id| Some((id, self.state(id)?)))
+    }
+
+    /// Returns the live entries of this host.
+    fn own(&self) -> impl Iterator<Item = &Arc<Id>> {
+        let all = self.of_origin(self.local_peer);
+        all.filter(|(_, state)| state.is_live()).map(|(id, _)| id)
     }
 
     /// Returns the fully qualified form of a name, or `None` if the name is outside the local domain (control.md 2.3).
@@ -392,11 +414,8 @@ impl Names {
     /// host lacks the names meanwhile.
     pub fn set_readiness(&mut self, out: &mut dyn ChannelContext, container: &str, readiness: Readiness) {
         let is_unready = readiness == Readiness::Unready;
-        let is_outdated = |id: &&Arc<Id>| {
-            let is_own = id.origin() == self.local_peer && id.container() == container;
-            is_own && self.is_live(id) && id.tags().is_unready != is_unready
-        };
-        let outdated = Vec::from_iter(self.entries.keys().filter(is_outdated).cloned());
+        let is_outdated = |id: &&Arc<Id>| id.container() == container && id.tags().is_unready != is_unready;
+        let outdated = Vec::from_iter(self.own().filter(is_outdated).cloned());
         let mut replaced = Ids::new();
         for id in outdated {
             let tags = Tags {
@@ -438,13 +457,9 @@ impl Names {
     }
 
     fn delete_any_where(&mut self, out: &mut dyn ChannelContext, predicate: impl Fn(&Id) -> bool) -> usize {
-        let ours = |(id, stored): &(&Arc<Id>, &Stored)| {
-            id.origin() == self.local_peer && stored.state.is_live() && predicate(id)
-        };
-        let deleted = self.entries.iter().filter(ours);
-        let deleted: Vec<(Arc<Id>, u64)> = deleted
-            .map(|(id, stored)| (Arc::clone(id), stored.state.next_version()))
-            .collect();
+        let own = self.of_origin(self.local_peer);
+        let deleted = own.filter(|(id, state)| state.is_live() && predicate(id));
+        let deleted = Vec::from_iter(deleted.map(|(id, state)| (Arc::clone(id), state.next_version())));
         self.latest = out.now();
         for (id, version) in &deleted {
             let state = State {
@@ -502,7 +517,7 @@ impl Names {
         if self.is_full(origin) && now >= self.next_make_room {
             self.next_make_room = now + ROOM_INTERVAL;
             let latest = now + TOMBSTONE_LIFE.saturating_sub(MIN_TOMBSTONE_LIFE);
-            self.remove_where(|_, stored| !stored.state.is_live() && stored.expires <= latest);
+            self.remove_tombstones(latest);
         }
         !self.is_full(origin)
     }
@@ -512,10 +527,21 @@ impl Names {
             self.mark_answer_changed(id);
         }
         let before = self.entries.insert(Arc::clone(id), Stored { state, expires });
-        if before.is_none() {
-            self.by_key.insert(id.key(), Arc::clone(id));
-            self.by_addr.entry(id.ip()).or_default().insert(Arc::clone(id));
+        let key = id.key();
+        self.checksum.add(key, state.record_version());
+        if let Some(before) = before {
+            self.checksum.remove(key, before.state.record_version());
+        } else {
+            self.by_key.insert(key, Arc::clone(id));
+            self.by_origin
+                .entry(id.origin())
+                .or_default()
+                .insert(Arc::clone(id));
+            self.index_address(id);
             self.shares.add(id.origin(), 1);
+        }
+        if !state.is_live() {
+            self.next_sweep.get_or_insert(self.latest + SWEEP_INTERVAL);
         }
         if before.is_some_and(|stored| stored.state.is_live()) != state.is_live() {
             self.mark_answer_changed(id);
@@ -536,27 +562,56 @@ impl Names {
         }
     }
 
-    fn unindex_address(&mut self, id: &Id) {
-        if let Some(ids) = self.by_addr.get_mut(&id.ip()) {
-            ids.remove(id);
+    fn index_address(&mut self, id: &Arc<Id>) {
+        let ids = self
+            .by_addr
+            .entry(id.ip())
+            .or_insert_with(|| Vec::with_capacity(1));
+        if let Err(at) = ids.binary_search(id) {
+            ids.insert(at, Arc::clone(id));
+        }
+    }
+
+    fn unindex_address(&mut self, id: &Arc<Id>) {
+        if let Some(ids) = self.by_addr.get_mut(&id.ip())
+            && let Ok(at) = ids.binary_search(id)
+        {
+            ids.remove(at);
             if ids.is_empty() {
                 self.by_addr.remove(&id.ip());
             }
         }
     }
 
-    fn remove_where(&mut self, predicate: impl Fn(&Id, Stored) -> bool) {
-        let gone = self.entries.extract_if(.., |id, stored| predicate(id, *stored));
-        for (id, stored) in Vec::from_iter(gone) {
-            if self.by_key.get(&id.key()) == Some(&id) {
-                self.by_key.remove(&id.key());
-            }
-            self.changed.remove(&id.key());
-            self.unindex_address(&id);
-            self.shares.remove(id.origin(), 1);
-            if stored.state.is_live() {
-                self.mark_answer_changed(&id);
-            }
+    /// Forgets the tombstones that expire by this time.
+    fn remove_tombstones(&mut self, until: Now) {
+        let tombstones = self.entries.iter().filter(|(_, stored)| !stored.state.is_live());
+        let expired = tombstones.filter(|(_, stored)| stored.expires <= until);
+        for id in Vec::from_iter(expired.map(|(id, _)| Arc::clone(id))) {
+            self.remove_entry(&id);
+        }
+    }
+
+    fn remove_entry(&mut self, id: &Arc<Id>) {
+        let Some(Stored { state, .. }) = self.entries.remove(id) else {
+            return;
+        };
+        let key = id.key();
+        if self.by_key.get(&key) == Some(id) {
+            self.by_key.remove(&key);
+        }
+        if let Some(ids) = self.by_origin.get_mut(&id.origin())
+            && ids.remove(id)
+            && ids.is_empty()
+        {
+            self.by_origin.remove(&id.origin());
+        }
+        self.checksum.remove(key, state.record_version());
+        self.changed.remove(&key);
+        self.unindex_address(id);
+        self.shares.remove(id.origin(), 1);
+        if state.is_live() {
+            self.mark_answer_changed(id);
         }
     }
 
@@ -673,9 +728,10 @@ impl Names {
         let now = out.now();
         self.latest = now;
         self.expire_retained(now);
-        if now >= self.next_sweep {
-            self.next_sweep = now + SWEEP_INTERVAL;
-            self.remove_where(|_, stored| !stored.state.is_live() && stored.expires <= now);
+        if self.next_sweep.is_some_and(|at| at <= now) {
+            self.remove_tombstones(now);
+            let has_tombstones = self.entries.values().any(|stored| !stored.state.is_live());
+            self.next_sweep = has_tombstones.then(|| now + SWEEP_INTERVAL);
         }
     }
 }

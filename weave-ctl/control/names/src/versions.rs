@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use weave_mesh::channel::{ChannelContext, GossipData};
 use weave_mesh::reconcile::wire::{Reader, WireError, Writer};
-use weave_mesh::reconcile::{Reconcile, Version, Versions};
+use weave_mesh::reconcile::{Checksum, Reconcile, Version, Versions};
 use weave_mesh::sanitize::printable;
 use weave_types::name::PeerName;
 
@@ -44,6 +44,10 @@ impl Reconcile for Names {
         self.entries()
             .map(|(id, state)| (id.key(), state.record_version()))
             .collect()
+    }
+
+    fn checksum(&self) -> Checksum {
+        self.checksum
     }
 
     fn record_version(&self, key: u64) -> Option<Version> {

@@ -25,7 +25,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
-use weave_mesh::reconcile::{Version, hash};
+use weave_mesh::reconcile::{Checksum, Version, hash};
 use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::{Limits, Provenance, Shares, correction};
 use weave_mesh::serial;
@@ -87,6 +87,7 @@ pub struct Multicast {
     own: Record,
     /// Records by the peer name as a number.
     records: BTreeMap<u64, (Version, Record)>,
+    checksum: Checksum,
     shares: Shares,
     /// Keys for [`RecordSet::unannounced`].
     changed: Keys,
@@ -110,6 +111,7 @@ impl Multicast {
                 groups: None,
             },
             records: BTreeMap::new(),
+            checksum: Checksum::default(),
             shares: Shares::new(peer, LIMITS),
             changed: Keys::new(),
             must_repeat: false,
@@ -139,7 +141,6 @@ impl Multicast {
 
     /// Repeats the latest change once, as a broadcast misses peers while the topology changes.
     pub fn tick(&mut self, out: &mut dyn ChannelContext) {
-        self.topology_changed();
         if std::mem::take(&mut self.must_repeat) {
             self.broadcast(out, [self.own.peer.as_u64()].into());
         }
@@ -150,9 +151,8 @@ impl Multicast {
         self.is_stale = true;
     }
 
-    /// Returns the filters, if they have changed. They hold for all origins: the peers to which a neighbour passes a
-    /// flood on are among those whose route leads through this neighbour, as both come from the same search. With
-    /// `is_end_to_end`, each peer gets a copy of its own.
+    /// Returns the filters, if they have changed. They hold for all origins. With `is_end_to_end`, each peer gets a
+    /// copy of its own.
     pub fn take_filters(&mut self, mesh: &Mesh, is_end_to_end: bool) -> Option<Filters> {
         let has_changed = std::mem::replace(&mut self.is_end_to_end, is_end_to_end) != is_end_to_end;
         (std::mem::take(&mut self.is_stale) || has_changed).then_some(())?;
@@ -163,7 +163,7 @@ impl Multicast {
         let current: BTreeMap<PeerName, &Groups> = current.collect();
         let mut filters = Filters::new();
         let mut unfiltered = BTreeSet::new();
-        for (to, via) in mesh.unicast_routes().filter_map(|(to, via)| Some((to, via?))) {
+        for (to, via) in mesh.flood_branches() {
             let via = if is_end_to_end { to } else { via };
             let id = mesh.short_id_of(via).map(|id| id.get());
             let (_, needed) = filters.entry(via).or_insert((id, Groups::new()));
@@ -178,7 +178,8 @@ impl Multicast {
     }
 
     fn remove(&mut self, peer: PeerName) {
-        if let Some((_, old)) = self.records.remove(&peer.as_u64()) {
+        if let Some((version, old)) = self.records.remove(&peer.as_u64()) {
+            self.checksum.remove(peer.as_u64(), version);
             self.shares.remove(peer, old.size());
         }
         self.is_stale = true;
@@ -193,8 +194,9 @@ impl Multicast {
             record.groups = None;
         }
         self.shares.add(record.peer, record.size());
-        self.records
-            .insert(record.peer.as_u64(), (record.record_version(), record));
+        let version = record.record_version();
+        self.checksum.add(record.peer.as_u64(), version);
+        self.records.insert(record.peer.as_u64(), (version, record));
     }
 }
 
@@ -242,6 +244,10 @@ impl RecordSet for Multicast {
 
     fn version(&self, key: u64) -> Option<Version> {
         self.records.get(&key).map(|(version, _)| *version)
+    }
+
+    fn sum(&self) -> Checksum {
+        self.checksum
     }
 
     fn unannounced(&mut self) -> &mut Keys {

@@ -31,6 +31,8 @@ use weave_mesh::candidates::AddressSettings;
 use weave_mesh::core::{self as mesh, Mesh};
 use weave_mesh::message::Message;
 use weave_mesh::name_claim::Claim;
+use weave_mesh::pruning::NOT_NEEDED;
+use weave_names::names::Names;
 use weave_networks::Registry;
 use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, Paths, SleeveCommand};
 use weave_types::Now;
@@ -174,7 +176,10 @@ impl Node {
         };
         let mut mesh = Mesh::new(settings, time.now);
         mesh.start_version_at(time.unix_ms);
-        mesh.set_full_mesh_limit(config.full_mesh_limit);
+        // Without sleeve, a host exchanges frames only with neighbours and through relays that read them.
+        if config.paths.has_sleeve {
+            mesh.set_full_mesh_limit(config.full_mesh_limit);
+        }
         mesh.restore_known_peers(saved.prefixed(KNOWN_PEERS_KEY)?.remove("").unwrap_or_default());
         if config.paths.is_encrypted {
             mesh.restore_udp_addresses(saved.prefixed(UDP_ADDRESSES_KEY)?.remove("").unwrap_or_default());
@@ -275,6 +280,12 @@ impl Node {
     #[must_use]
     pub fn allocator(&self) -> Option<&Allocator> {
         self.gossip.allocator()
+    }
+
+    /// Returns the table of names, for inspection; `None` if WeaveDNS is disabled.
+    #[must_use]
+    pub fn names(&self) -> Option<&Names> {
+        self.gossip.parts.names.as_ref().map(NameTable::names)
     }
 
     /// Returns whether the node has been stopped, and has saved everything.
@@ -396,7 +407,8 @@ impl Node {
             self.serve_indirect(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
             let Gossip { mesh, parts, .. } = &mut self.gossip;
-            let filters = parts.multicast.take_filters(mesh, self.paths.is_end_to_end());
+            let is_sent_to_each = self.paths.is_end_to_end() && !mesh.is_partial();
+            let filters = parts.multicast.take_filters(mesh, is_sent_to_each);
             self.out.extend(filters.map(Output::Multicast));
             for (from, message) in parts.unicast.received.drain(..) {
                 self.out.push(Output::Unicast(from, message));
@@ -572,6 +584,7 @@ impl Node {
             mesh::Output::SendAndClose { conn, body } => {
                 self.connection(ConnectionCommand::SendAndClose(conn, body))
             }
+            mesh::Output::Close { conn, reason } if reason == NOT_NEEDED => self.disconnect(conn),
             mesh::Output::Close { conn, reason } => {
                 tracing::info!(error = %reason, "connection closed");
                 self.disconnect(conn);
@@ -604,6 +617,7 @@ impl Node {
                 self.announce_known_peers();
                 self.give_notice(time, Occasion::Event);
             }
+            mesh::Output::WantedChanged => self.paths.topology_changed(),
             mesh::Output::ShortIdsChanged => {
                 self.paths.topology_changed();
                 self.gossip.parts.multicast.topology_changed();

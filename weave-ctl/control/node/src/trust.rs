@@ -14,7 +14,7 @@ mod commands;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 pub(crate) use commands::Surroundings;
 pub use commands::TrustRequest;
@@ -23,7 +23,7 @@ use weave_membership::roster::{
 };
 use weave_mesh::ConnId;
 use weave_mesh::channel::ChannelContext;
-use weave_mesh::reconcile::Version;
+use weave_mesh::reconcile::{Checksum, Reconcile as _, Version};
 use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::Limits;
 use weave_types::name::PeerName;
@@ -50,6 +50,8 @@ pub(crate) struct Trust {
     key: HostKey,
     /// Peer name of each connection, with the key that the peer has proved.
     neighbours: BTreeMap<ConnId, (PeerName, Option<PublicKey>)>,
+    /// Checksum of the roster; empty after each change.
+    checksum: OnceLock<Checksum>,
     /// Keys for [`RecordSet::unannounced`].
     unannounced: Keys,
     /// Records that this host has signed or was shown, and has not broadcast yet.
@@ -73,6 +75,7 @@ impl Trust {
             own,
             key,
             neighbours: BTreeMap::new(),
+            checksum: OnceLock::new(),
             unannounced: Keys::new(),
             unsent: Keys::new(),
             is_changed: is_saved,
@@ -106,6 +109,7 @@ impl Trust {
             return None;
         };
         self.is_unsaved = true;
+        self.checksum.take();
         Some(Arc::make_mut(credentials))
     }
 
@@ -291,6 +295,15 @@ impl RecordSet for Trust {
     /// Records never change.
     fn version(&self, key: u64) -> Option<Version> {
         self.roster()?.line(key).map(|_| Version { number: 1, tag: 0 })
+    }
+
+    fn sum(&self) -> Checksum {
+        if self.roster().is_none() {
+            return Checksum::default();
+        }
+        *self
+            .checksum
+            .get_or_init(|| self.versions().into_iter().collect())
     }
 
     fn unannounced(&mut self) -> &mut Keys {

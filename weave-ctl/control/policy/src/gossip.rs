@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weave_mesh::channel::ChannelContext;
-use weave_mesh::reconcile::Version;
+use weave_mesh::reconcile::{Checksum, Version};
 use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::{Limits, Provenance, Standing};
 use weave_mesh::serial;
@@ -263,6 +263,10 @@ impl RecordSet for PolicyChannel {
 
     fn version(&self, key: u64) -> Option<Version> {
         self.records.entries.get(&key).map(|entry| entry.version)
+    }
+
+    fn sum(&self) -> Checksum {
+        self.records.checksum
     }
 
     fn unannounced(&mut self) -> &mut Keys {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_membership::roster::{Credentials, PublicKey, Purpose};
-use weave_mesh::reconcile::{Version, hash};
+use weave_mesh::reconcile::{Checksum, Version, hash};
 use weave_mesh::records::{Limits, Provenance, Shares, Standing, correction, highest_timestamp};
 use weave_types::name::PeerName;
 
@@ -243,6 +243,7 @@ pub struct Records {
     /// UID of this daemon in the topology, which shows other hosts that its containers are published by a live daemon.
     pub run: u64,
     pub(crate) entries: BTreeMap<u64, Entry>,
+    pub(crate) checksum: Checksum,
     /// Keys of the records of each document: one for `policy apply`, and one for each host that has it in its directory.
     by_document: BTreeMap<DocumentId, BTreeSet<u64>>,
     pub(crate) shares: Shares,
@@ -264,6 +265,7 @@ impl Records {
             own,
             run: 0,
             entries,
+            checksum: Checksum::default(),
             by_document,
             shares: Shares::new(own, LIMITS),
             unsent,
@@ -331,8 +333,10 @@ impl Records {
         // The new record is counted first, so that its origin keeps its standing.
         if let Some(entry) = &entry {
             self.shares.add(entry.record.origin, entry.size());
+            self.checksum.add(key, entry.version);
         }
         if let Some(old) = self.entries.remove(&key) {
+            self.checksum.remove(key, old.version);
             self.shares.remove(old.record.origin, old.size());
             if let Some(id) = old.document_id()
                 && let Some(keys) = self.by_document.get_mut(id)

@@ -21,6 +21,7 @@ pub mod policy;
 pub mod programs;
 mod report;
 mod rivals;
+pub mod scale;
 pub mod services;
 pub mod udp;
 

@@ -146,6 +146,13 @@ pub(super) struct Capture {
     log: VecDeque<Record>,
 }
 
+impl super::DataPath {
+    /// Returns the size of all IP packets with probes and replies that the host has sent, in bytes.
+    pub(crate) fn probe_bytes(&self) -> u64 {
+        self.capture.probes.values().map(|sent| sent.bytes).sum()
+    }
+}
+
 impl World<Daemon> {
     /// Returns the IP packets with probes and replies that a host has sent for a peer, of those destinations and
     /// protocols that `selects` accepts.

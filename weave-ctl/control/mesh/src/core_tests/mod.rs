@@ -22,6 +22,7 @@ mod candidates;
 mod connections;
 mod dialling;
 mod messages;
+mod neighbours;
 mod topology;
 mod udp;
 
@@ -56,6 +57,7 @@ fn summary(n: u64, uid: u64, version: u64, to: &[u64]) -> PeerSummary {
         short_id: Some(short(n)),
         connections: to.iter().map(link).collect(),
         addresses: Vec::new(),
+        full_mesh_limit: None,
     }
 }
 
@@ -316,6 +318,7 @@ fn show(message: &Message) -> String {
         Message::OverlayControl { index, tag, data } => format!("control {index} {tag} {data:?}"),
         Message::Reconcile(payload) => format!("reconcile {payload:?}"),
         Message::NameTaken(holder) => format!("name taken by {}", holder.nickname),
+        Message::Release => "release".to_owned(),
         Message::Key(proof) => proof.clone(),
         Message::Password(proof) => format!("{proof:?}"),
     }

@@ -104,6 +104,14 @@ impl Mesh {
         records.map(|r| r.versions()).unwrap_or_default()
     }
 
+    fn checksum_of(&self, channels: &mut dyn Channels, channel: &str) -> u64 {
+        if channel == TOPOLOGY {
+            return self.peers.checksum().0;
+        }
+        let records = channels.get(channel).and_then(|c| c.reconcile());
+        records.map_or(0, |r| r.checksum().0)
+    }
+
     fn record_version(&self, channels: &mut dyn Channels, channel: &str, key: u64) -> Option<Version> {
         if channel == TOPOLOGY {
             return topology::record_version(self.peers.get(PeerName::from_u64(key)?)?);
@@ -234,12 +242,13 @@ impl Mesh {
             return (!versions.is_empty()).then_some(Body::Announce { origin, versions });
         }
         if let Some(size) = pending.digest.take() {
-            let versions = self.versions(channels, channel);
-            let buckets = match size {
-                DigestSize::Short => 1,
-                DigestSize::Long => buckets_for(versions.len()),
+            let hashes = match size {
+                DigestSize::Short => vec![self.checksum_of(channels, channel)],
+                DigestSize::Long => {
+                    let versions = self.versions(channels, channel);
+                    digest(&versions, buckets_for(versions.len()))
+                }
             };
-            let hashes = digest(&versions, buckets);
             return Some(Body::Digest { clock, hashes });
         }
         let payload = self.records(channels, channel, &mut pending.records, MAX_RECORDS_BYTES);
@@ -324,6 +333,9 @@ impl Mesh {
 
     fn on_digest(&mut self, call: &mut Call<'_>, exchange: Exchange<'_>, theirs: &[u64]) {
         let Exchange { conn, channel, .. } = exchange;
+        if theirs == [self.checksum_of(call.channels, channel)] {
+            return notify_up_to_date(call, channel, exchange.neighbour);
+        }
         let versions = self.versions(call.channels, channel);
         let buckets = theirs.len();
         let mask = differing_buckets(theirs, &digest(&versions, buckets));
@@ -507,6 +519,12 @@ impl Mesh {
                 applied => applied.flatten().unwrap_or_default(),
             }
         };
+        if self.is_flooding() {
+            for key in &changed {
+                self.requests.table.remove(&(Arc::clone(channel), *key));
+            }
+            return self.flood(channel, changed.into_iter(), Some(conn));
+        }
         // Records received through a broadcast continue along its tree; others go to random neighbours.
         let mut by_origin: BTreeMap<Option<PeerName>, BTreeSet<u64>> = BTreeMap::new();
         for key in changed {

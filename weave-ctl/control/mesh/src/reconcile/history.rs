@@ -88,6 +88,7 @@ mod tests {
             short_id: None,
             connections: links.iter().map(link).collect(),
             addresses: Vec::new(),
+            full_mesh_limit: None,
         }
     }
 

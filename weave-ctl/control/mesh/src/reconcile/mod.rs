@@ -71,6 +71,10 @@ pub trait Reconcile {
     fn forwards_by_gossip(&self) -> bool;
     /// Versions of all records.
     fn versions(&self) -> Versions;
+    /// Checksum of all versions. An idle peer asks for it every few seconds, so a large channel keeps it current.
+    fn checksum(&self) -> Checksum {
+        self.versions().into_iter().collect()
+    }
     /// Version of one record.
     fn record_version(&self, key: u64) -> Option<Version>;
     /// Takes the keys of the records changed since the last call, except by [`Self::apply`].
@@ -128,6 +132,33 @@ fn buckets_for(records: usize) -> usize {
     (records / PER_BUCKET).next_power_of_two().clamp(1, MAX_BUCKETS)
 }
 
+/// Checksum of the versions of a set of records, which follows single changes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Checksum(pub(crate) u64);
+
+impl Checksum {
+    /// Counts a record.
+    pub fn add(&mut self, key: u64, version: Version) {
+        self.0 = self.0.wrapping_add(Self::term(key, version));
+    }
+
+    /// Undoes [`Self::add`].
+    pub fn remove(&mut self, key: u64, version: Version) {
+        self.0 = self.0.wrapping_sub(Self::term(key, version));
+    }
+
+    fn term(key: u64, version: Version) -> u64 {
+        mix(mix(mix(key).wrapping_add(version.number)) ^ u64::from(version.tag))
+    }
+}
+
+impl FromIterator<(u64, Version)> for Checksum {
+    fn from_iter<I: IntoIterator<Item = (u64, Version)>>(records: I) -> Self {
+        let terms = records.into_iter().map(|(key, version)| Self::term(key, version));
+        Self(terms.fold(0, u64::wrapping_add))
+    }
+}
+
 /// Returns one checksum per bucket, which depends only on the versions in it.
 pub(crate) fn digest<'a>(
     versions: impl IntoIterator<Item = (&'a u64, &'a Version)>,
@@ -135,9 +166,8 @@ pub(crate) fn digest<'a>(
 ) -> Vec<u64> {
     let mut sums = vec![0_u64; buckets];
     for (key, version) in versions {
-        let number = mix(mix(mix(*key).wrapping_add(version.number)) ^ u64::from(version.tag));
         if let Some(sum) = sums.get_mut(bucket(*key, buckets)) {
-            *sum = sum.wrapping_add(number);
+            *sum = sum.wrapping_add(Checksum::term(*key, *version));
         }
     }
     sums

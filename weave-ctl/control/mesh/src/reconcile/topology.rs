@@ -1,8 +1,8 @@
 //! Wire format of topology records: one for each peer, complete or with only the changed connections.
 //!
 //! ```text
-//! flags (1): 1 has a short ID, 2 incomplete, 4 has addresses | name (6) | nickname | UID (8) | version | [short ID (2)]
-//! [number of addresses | for each: length of the IP address | IP address | port (2)]
+//! flags (1): 1 has a short ID, 2 incomplete, 4 has addresses, 8 has a limit | name (6) | nickname | UID (8) | version
+//! [short ID (2)] | [full mesh limit] | [number of addresses | for each: length of the IP address | IP address | port (2)]
 //! [base version | hash of the resulting connections (8) | names of removed connections], if incomplete
 //! connections: name (6) | flags (1): 1 dialled, 2 established, 4 IPv4, 8 IPv6, 12 text | address
 //! ```
@@ -22,6 +22,7 @@ use crate::summary::{ConnectionSummary, PeerSummary};
 const SHORT_ID: u8 = 1;
 const CHANGES: u8 = 2;
 const ADDRESSES: u8 = 4;
+const LIMIT: u8 = 8;
 const OUTBOUND: u8 = 1;
 const ESTABLISHED: u8 = 2;
 const IPV4: u8 = 4;
@@ -53,7 +54,8 @@ pub(crate) struct Changes {
 /// Returns the version (number and tag) of a record; `None` for a placeholder, which the peer has not published itself.
 #[must_use]
 pub(crate) fn record_version(peer: &PeerSummary) -> Option<Version> {
-    let tag = mix(peer.uid.wrapping_mul(2) ^ (peer.uid >> 63) ^ u64::from(peer.short_id.is_some()));
+    let flags = u64::from(peer.short_id.is_some()) | u64::from(peer.full_mesh_limit.is_some()) << 32;
+    let tag = mix(peer.uid.wrapping_mul(2) ^ (peer.uid >> 63) ^ flags);
     let is_state = peer.uid != 0 && (peer.version != 0 || !peer.connections.is_empty());
     is_state.then_some(Version {
         number: peer.version,
@@ -119,14 +121,18 @@ fn put<'a>(
 ) {
     let short = if peer.short_id.is_some() { SHORT_ID } else { 0 };
     let addresses = if peer.addresses.is_empty() { 0 } else { ADDRESSES };
+    let limit = if peer.full_mesh_limit.is_some() { LIMIT } else { 0 };
     out.0
-        .push(short | addresses | if changes.is_some() { CHANGES } else { 0 });
+        .push(short | addresses | limit | if changes.is_some() { CHANGES } else { 0 });
     out.0.extend(peer.name.to_bytes());
     out.bytes(peer.nickname.as_bytes());
     out.0.extend(peer.uid.to_be_bytes());
     out.uint(peer.version);
     if let Some(id) = peer.short_id {
         out.0.extend(id.get().to_be_bytes());
+    }
+    if let Some(limit) = peer.full_mesh_limit {
+        out.uint(limit.into());
     }
     if !peer.addresses.is_empty() {
         put_addresses(out, &peer.addresses);
@@ -214,6 +220,10 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
             0 => None,
             _ => ShortId::new(u16::from_be_bytes(input.array()?).into()),
         };
+        let full_mesh_limit = match flags & LIMIT {
+            0 => None,
+            _ => Some(u32::try_from(input.uint()?).unwrap_or(u32::MAX)),
+        };
         let addresses = match flags & ADDRESSES {
             0 => Vec::new(),
             _ => read_addresses(&mut input)?,
@@ -239,6 +249,7 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
                 short_id,
                 connections,
                 addresses,
+                full_mesh_limit,
             },
             changes,
         }));
@@ -349,6 +360,7 @@ mod tests {
                         short_id: if short { ShortId::new(5) } else { None },
                         connections,
                         addresses: Vec::new(),
+                        full_mesh_limit: Some(300),
                     }
                 };
             steps.into_iter().map(state).collect()
@@ -364,6 +376,7 @@ mod tests {
             short_id: None,
             connections: Vec::new(),
             addresses: Vec::new(),
+            full_mesh_limit: None,
         })
     }
 
@@ -427,6 +440,7 @@ mod tests {
             short_id: None,
             connections: (2..100).map(link).collect(),
             addresses: Vec::new(),
+            full_mesh_limit: None,
         };
         let mut peers = table();
         peers.apply(vec![record.clone()]);
@@ -458,6 +472,7 @@ mod tests {
             short_id: ShortId::new(0x123),
             connections: links.iter().copied().map(link).collect(),
             addresses: Vec::new(),
+            full_mesh_limit: None,
         };
         let hex = |peers: &Peers, has| {
             let mut wanted = Versions::from([(0x0200_0000_0001, has)]);

@@ -40,11 +40,9 @@ impl Names {
     /// Tells all peers which of this host's named IPv4 addresses lack their implied IPv6 address, so that no AAAA record
     /// leads to it.
     pub fn mark_ipv4_only(&mut self, out: &mut dyn ChannelContext, lacks_ipv6: impl Fn(Ipv4Addr) -> bool) {
-        let own = self
-            .names()
-            .filter(|(id, state)| id.origin() == self.local_peer && state.is_live());
+        let own = self.own().filter(|id| !is_internal(id));
         let lacking: BTreeSet<IpAddr> = own
-            .map(|(id, _)| id.ip())
+            .map(|id| id.ip())
             .filter(|ip| matches!(ip, IpAddr::V4(ip) if lacks_ipv6(*ip)))
             .collect();
         self.delete_any_where(out, |id| {

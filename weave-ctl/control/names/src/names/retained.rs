@@ -24,9 +24,10 @@ pub(super) struct Retained {
 impl Names {
     /// Takes the entries of a peer that has vanished out of the gossip, without tombstones.
     pub(crate) fn forget(&mut self, now: Now, peer: PeerName) {
-        let theirs = self.entries.iter().filter(|(id, _)| id.origin() == peer);
-        let theirs = Vec::from_iter(theirs.map(|(id, stored)| (Arc::clone(id), stored.state)));
-        self.remove_where(|id, _| id.origin() == peer);
+        let theirs = Vec::from_iter(self.of_origin(peer).map(|(id, state)| (Arc::clone(id), state)));
+        for (id, _) in &theirs {
+            self.remove_entry(id);
+        }
         self.pending.retain(|id, _| id.origin() != peer);
         if self.departing.remove(&peer) {
             return;
@@ -34,7 +35,7 @@ impl Names {
         let room = MAX_ENTRIES.saturating_sub(self.retained.len());
         let until = now + RETENTION;
         for (id, state) in theirs.into_iter().take(room) {
-            self.by_addr.entry(id.ip()).or_default().insert(Arc::clone(&id));
+            self.index_address(&id);
             self.retained.insert(id, Retained { state, until });
         }
     }

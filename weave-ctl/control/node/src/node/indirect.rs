@@ -91,7 +91,7 @@ impl Node {
             Occasion::Tick => TICK / 2,
             Occasion::Event => NOTICE_INTERVAL,
         };
-        let count = mesh.peers().count();
+        let count = mesh.peer_count();
         if self.config.paths.is_encrypted
             && self.paths.has_older_neighbour()
             && mesh.peers().any(|peer| peer.connections.len() + 1 < count)

@@ -1,0 +1,81 @@
+//! Spread of changed records in a partial mesh (wire.md 5.5).
+//!
+//! A peer has few neighbours there, so it announces each change to all of them, and they request what they lack. Unlike a
+//! broadcast tree, that needs no routes, and loses nothing while the topology changes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use weave_types::Now;
+
+use super::ConnId;
+use super::core::Mesh;
+use super::queue::Item;
+
+/// Shortest time between two rounds of announcements. Changes that come faster travel together.
+const INTERVAL: Duration = Duration::from_millis(150);
+
+/// Changes that wait to be announced.
+#[derive(Debug, Default)]
+pub(super) struct Flooding {
+    /// Keys by channel, each with the connection on which its record has arrived.
+    changes: BTreeMap<Arc<str>, BTreeMap<u64, Option<ConnId>>>,
+    paused_until: Now,
+}
+
+impl Flooding {
+    pub(super) fn next_deadline(&self) -> Option<Now> {
+        (!self.changes.is_empty()).then_some(self.paused_until)
+    }
+}
+
+impl Mesh {
+    /// Returns whether changes are flooded.
+    pub(super) fn is_flooding(&self) -> bool {
+        self.peers.is_partial() && self.connections.values().all(|c| c.reconciles)
+    }
+
+    /// Floods an item that consists of changed records. Returns false for any other.
+    pub(super) fn flood_item(&mut self, channel: &Arc<str>, item: &Item) -> bool {
+        match item {
+            Item::Peers(names) => self.flood(channel, names.iter().map(|name| name.as_u64()), None),
+            Item::Changes(_, keys) => self.flood(channel, keys.iter().copied(), None),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Schedules the announcement of changed records to all neighbours but the one that has sent them.
+    pub(super) fn flood(
+        &mut self,
+        channel: &Arc<str>,
+        keys: impl Iterator<Item = u64>,
+        from: Option<ConnId>,
+    ) {
+        let changes = self.flooding.changes.entry(Arc::clone(channel)).or_default();
+        changes.extend(keys.map(|key| (key, from)));
+    }
+
+    /// Announces the changes that are due.
+    pub(super) fn announce_changes(&mut self, now: Now) {
+        if self.flooding.next_deadline().is_none_or(|at| now < at) {
+            return;
+        }
+        self.flooding.paused_until = now + INTERVAL;
+        let conns = Vec::from_iter(
+            self.connections
+                .iter()
+                .filter(|(_, c)| c.reconciles)
+                .map(|(conn, _)| conn),
+        );
+        for (channel, keys) in std::mem::take(&mut self.flooding.changes) {
+            for &conn in &conns {
+                let news = keys.iter().filter(|(_, from)| **from != Some(conn));
+                self.queue_reconcile(conn, &channel, |pending| {
+                    pending.announce = news.map(|(key, _)| (*key, None)).collect();
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Release of the surplus connections of a partial mesh (wire.md 5.5).
+//!
+//! A peer with too many neighbours *releases* connections, and the other end closes those that it can spare too.
+//!
+//! # Invariants
+//! - Pruning never divides the mesh, however many peers prune at once. Peers are ranked by their number of connections. A peer
+//!   releases only neighbours of lower rank, and keeps one in each part of the mesh that those of lower rank form among
+//!   themselves. So no two peers rely on each other's connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::RngExt;
+use rand::seq::SliceRandom;
+use weave_types::Now;
+use weave_types::connection::ConnectionError;
+use weave_types::name::PeerName;
+
+use super::ConnId;
+use super::connection_table::Connection;
+use super::core::{Call, Mesh, Output};
+use super::message::Message;
+use super::neighbours::{MAX_NEIGHBOURS, MIN_NEIGHBOURS};
+use super::summary::PeerSummary;
+
+/// Age at which all peers know of a connection. Younger ones neither count nor are released.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
+/// Shortest time between two rounds. The longest is twice that, so that peers do not prune in step.
+const INTERVAL: Duration = Duration::from_secs(3);
+/// Time for which a connection that the other end has kept is not released again.
+const KEPT_FOR: Duration = Duration::from_secs(60);
+/// Time after a release during which the end of the connection is the answer to it.
+const ANSWER_TIME: Duration = Duration::from_secs(10);
+/// Reason given for closing a released connection.
+pub const NOT_NEEDED: &str = "neither host needs the connection";
+
+impl Connection {
+    /// Returns whether a connection that ends now does so by agreement.
+    pub(super) fn is_released(&self, now: Now) -> bool {
+        self.released_at.is_some_and(|at| now < at + ANSWER_TIME)
+    }
+}
+
+impl Mesh {
+    /// Returns whether the cluster is so far beyond the limit that a few peers leaving do not bring the full mesh back.
+    fn may_prune(&self) -> bool {
+        let limit = self.peers.full_mesh_limit();
+        self.config.discovery && self.peers.len() > limit.saturating_add(limit / 4)
+    }
+
+    /// Schedules a round of pruning, if one may be needed.
+    pub(super) fn schedule_pruning(&mut self, now: Now) {
+        if self.timers.prune.is_none() && self.connections.len() > MAX_NEIGHBOURS && self.may_prune() {
+            self.timers.prune = Some(now + self.rng.random_range(INTERVAL..INTERVAL * 2));
+        }
+    }
+
+    /// Returns the working connections that serve only gossip, as far as this end knows.
+    fn spare_connections(&self, now: Now) -> impl Iterator<Item = (ConnId, &Connection)> {
+        self.connections.iter().filter(move |(_, c)| {
+            let is_kept = c.released_at.is_some_and(|at| now < at + KEPT_FOR);
+            c.established && !is_kept && !self.neighbours.needed.contains(&c.remote)
+        })
+    }
+
+    /// Releases the connections beyond [`MAX_NEIGHBOURS`] that the mesh can do without.
+    pub(super) fn prune(&mut self, now: Now) {
+        self.schedule_pruning(now);
+        let is_settled = |c: &Connection| c.added_at + SETTLED_AFTER <= now;
+        let spare = self.spare_connections(now).filter(|(_, c)| is_settled(c));
+        let mut spare = Vec::from_iter(spare.map(|(conn, c)| (conn, c.remote)));
+        let surplus = spare.len().saturating_sub(MAX_NEIGHBOURS);
+        if surplus == 0 || !self.may_prune() {
+            return;
+        }
+        spare.retain(|(_, name)| {
+            self.peers
+                .get(*name)
+                .is_some_and(|peer| peer.connections.len() > MIN_NEIGHBOURS)
+        });
+        if spare.is_empty() {
+            return;
+        }
+        spare.shuffle(&mut self.rng);
+        // Floods are lost until all peers know the new tree.
+        spare.sort_by_key(|(_, name)| self.routes.is_in_shared_tree(*name));
+
+        // No peer counts fewer connections of this one, so none that this one relies on relies on it in turn.
+        let settled = self.connections.values().filter(|c| is_settled(c));
+        let rank = (settled.count(), self.config.name);
+        let parts = self.parts_among(|peer| (peer.connections.len(), peer.name) < rank);
+        let mut links: BTreeMap<PeerName, usize> = BTreeMap::new();
+        let staying = self
+            .connections
+            .values()
+            .filter(|c| c.established && !c.is_released(now));
+        for part in staying.filter_map(|c| parts.get(&c.remote)) {
+            *links.entry(*part).or_default() += 1;
+        }
+        spare.retain(|(_, name)| {
+            let left = parts.get(name).and_then(|part| links.get_mut(part));
+            left.filter(|left| **left > 1).map(|left| *left -= 1).is_some()
+        });
+        for (conn, _) in spare.into_iter().take(surplus) {
+            self.mark_released(now, conn);
+            self.send(conn, Message::Release.encode());
+        }
+    }
+
+    /// Divides the neighbours that pass a filter into parts, which are connected through other peers that pass it. Returns
+    /// the part of each, by the name of one of its members.
+    pub(super) fn parts_among(&self, passes: impl Fn(&PeerSummary) -> bool) -> BTreeMap<PeerName, PeerName> {
+        let member = |name: PeerName| {
+            self.peers
+                .get(name)
+                .filter(|p| p.name != self.config.name && passes(p))
+        };
+        let mut reached = BTreeSet::new();
+        let mut parts = BTreeMap::new();
+        for first in self.connections.peers().filter_map(member) {
+            let mut worklist = Vec::from_iter(reached.insert(first.name).then_some(first));
+            while let Some(peer) = worklist.pop() {
+                if self.connections.id_of(peer.name).is_some() {
+                    parts.insert(peer.name, first.name);
+                }
+                let established = peer.connections.iter().filter(|link| link.established);
+                let others = established.filter_map(|link| member(link.name));
+                worklist
+                    .extend(others.filter(|p| p.is_established_with(peer.name) && reached.insert(p.name)));
+            }
+        }
+        parts
+    }
+
+    fn mark_released(&mut self, now: Now, conn: ConnId) {
+        if let Some(connection) = self.connections.get_mut(conn) {
+            connection.released_at = Some(now);
+        }
+    }
+
+    /// Closes a connection that the other end has released, unless this end needs it or has too few others.
+    pub(super) fn on_release(&mut self, call: &mut Call<'_>, conn: ConnId) {
+        let spare = Vec::from_iter(self.spare_connections(call.now).map(|(conn, _)| conn));
+        if self.may_prune() && spare.contains(&conn) && spare.len() > MIN_NEIGHBOURS {
+            self.mark_released(call.now, conn);
+            let reason = NOT_NEEDED.to_owned();
+            self.out.push(Output::Close { conn, reason });
+            self.remove_connection(call, conn, ConnectionError::other(NOT_NEEDED));
+        }
+    }
+}
