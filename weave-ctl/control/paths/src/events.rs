@@ -94,8 +94,23 @@ pub struct UnderlayRoute {
     pub src_mac: Option<[u8; 6]>,
     /// Index of the VXLAN device for the neighbour's port; `None` without the fast path.
     pub vxlan_ifindex: Option<u32>,
-    /// Reason why packets from and to the neighbour must not skip the host's stack; empty if none ever do.
-    pub needs_stack: Option<String>,
+    pub bypass: StackBypass,
+}
+
+/// Whether the packets from and to a neighbour may skip this host's stack.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StackBypass {
+    Allowed,
+    /// The back end of the fast path cannot do that.
+    Unsupported,
+    /// The host's configuration is against it, for this reason.
+    Forbidden(String),
+}
+
+impl StackBypass {
+    pub(crate) fn is_allowed(&self) -> bool {
+        *self == Self::Allowed
+    }
 }
 
 impl UnderlayRoute {

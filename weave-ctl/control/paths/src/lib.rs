@@ -59,7 +59,7 @@ pub use adjacency::PathStatus;
 pub use demand::IDLE_TIMEOUT;
 pub use events::{
     KernelCommand, NewPath, PathCommand, PathInput, PathOutput, Protection, SAMPLE_INTERVAL, SendError,
-    SessionId, SleeveCommand, TrafficSample, TrafficSource, UnderlayRoute,
+    SessionId, SleeveCommand, StackBypass, TrafficSample, TrafficSource, UnderlayRoute,
 };
 pub use paths::{Config, NewConnection, Paths};
 

@@ -148,6 +148,8 @@ async fn warn_of_sleeve(env: &Env) {
         let mut hosts = Vec::from_iter(neighbours.map(|one| one.nick_name.as_str()));
         let indirect = report.router.indirect_peers.iter();
         hosts.extend(indirect.filter(|one| one.needs_daemon).map(|one| &*one.nick_name));
+        let has_idle_peers = !report.router.idle_peers.is_empty();
+        hosts.extend(has_idle_peers.then_some("all that 'weave hosts' shows as idle"));
         let relayed = report.sleeve.as_ref().and_then(|one| one.counters.get("relayed"));
         hosts.extend((relayed > Some(&0)).then_some("and between those for which this host relays"));
         if !hosts.is_empty() {

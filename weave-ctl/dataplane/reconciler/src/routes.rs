@@ -7,7 +7,7 @@ use std::ops::Bound;
 use weave_linux::steering::Steering;
 use weave_linux::{Mac, NetError, Netlink, underlay};
 use weave_node::Input;
-use weave_paths::{NewPath, PathInput, SessionId, UnderlayRoute};
+use weave_paths::{NewPath, PathInput, SessionId, StackBypass, UnderlayRoute};
 
 use crate::handle::Shared;
 use crate::overlays::Overlays;
@@ -84,16 +84,19 @@ impl Routes {
             Some(known) => known,
             None => Steering::read(&host.nl).await,
         });
-        let always = match (overlays.is_bpf(), host.config.options.no_stack_bypass) {
-            (false, _) => Some(""),
-            (true, no_stack_bypass) => no_stack_bypass.then_some("--no-stack-bypass"),
+        let host_wide = if !overlays.is_bpf() {
+            StackBypass::Unsupported
+        } else if host.config.options.no_stack_bypass {
+            StackBypass::Forbidden("--no-stack-bypass".to_owned())
+        } else {
+            StackBypass::Allowed
         };
         let bound = only.map_or(Bound::Unbounded, Bound::Included);
         for (session, followed) in self.0.range_mut((bound, bound)) {
             let vxlan = overlays
                 .backend()
                 .and_then(|backend| backend.vxlans().get(&followed.remote.port()).copied());
-            let input = match followed.look_up(&host.nl, vxlan, steering, always).await {
+            let input = match followed.look_up(&host.nl, vxlan, steering, &host_wide).await {
                 Ok(found) if followed.route.as_ref() == Some(&found) => continue,
                 Ok(found) => {
                     let (route, _) = followed.route.insert(found);
@@ -185,13 +188,13 @@ impl Followed {
         }
     }
 
-    /// `always`: reason why all packets of this host take its stack.
+    /// `host_wide` applies to all packets of this host.
     async fn look_up(
         &self,
         nl: &Netlink,
         vxlan_ifindex: Option<u32>,
         steering: &Steering,
-        always: Option<&str>,
+        host_wide: &StackBypass,
     ) -> Result<(UnderlayRoute, IpAddr), NetError> {
         let mut flow = self.flow();
         if flow.local.is_none() {
@@ -199,10 +202,12 @@ impl Followed {
             flow.local = Some(underlay::path_of(nl, flow).await?.source);
         }
         let path = underlay::path_of(nl, flow).await?;
-        let needs_stack = match always {
-            Some(why) => Some(why.to_owned()),
-            None => steering.objection(nl, flow, &path).await,
-        };
+        let mut bypass = host_wide.clone();
+        if bypass == StackBypass::Allowed
+            && let Some(why) = steering.objection(nl, flow, &path).await
+        {
+            bypass = StackBypass::Forbidden(why);
+        }
         let next_hop = path.next_hop(self.remote.ip());
         let neighbour = underlay::neighbour(nl, path.oif, next_hop)
             .await?
@@ -222,7 +227,7 @@ impl Followed {
             dst_mac,
             src_mac: path.mac,
             vxlan_ifindex,
-            needs_stack,
+            bypass,
         };
         Ok((route, next_hop))
     }

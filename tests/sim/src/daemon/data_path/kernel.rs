@@ -418,7 +418,7 @@ impl World<Daemon> {
             dst_mac: Some([2; 6]),
             src_mac: Some([4; 6]),
             vxlan_ifindex: (host.launch.has_fast_path && path.has_fast_path).then_some(3),
-            needs_stack: None,
+            bypass: weave_paths::StackBypass::Allowed,
         };
         self.tell(node, Input::Path(PathInput::Route(session, route)));
     }

@@ -96,7 +96,7 @@ impl Peer {
         let Some(underlay) = self.underlay_mut(id) else {
             return;
         };
-        let key = |route: &UnderlayRoute| (route.ifindex, route.vxlan_ifindex, route.needs_stack.is_some());
+        let key = |route: &UnderlayRoute| (route.ifindex, route.vxlan_ifindex, route.bypass.is_allowed());
         let before = underlay.route.as_ref().map(key);
         let was_known = before.is_some() || underlay.problem.is_some();
         underlay.problem = route.clone().err().map(|error| Fallback::NoRoute { error });
@@ -168,7 +168,7 @@ impl Peer {
     pub(super) fn list_kernel_paths(&mut self, cx: &Context<'_>) {
         let route = self.underlay().and_then(|underlay| underlay.route.as_ref());
         let has_device = route.is_some_and(|route| route.vxlan_ifindex.is_some());
-        let may_bypass = route.is_some_and(|route| route.needs_stack.is_none());
+        let may_bypass = route.is_some_and(|route| route.bypass.is_allowed());
         let is_ready = has_device && self.short_id.is_some() && self.fast_path_obstacle(cx.host).is_none();
         for id in KERNEL_PATHS {
             let is_possible = match id {

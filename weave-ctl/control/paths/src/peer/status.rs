@@ -14,7 +14,7 @@ use crate::forwarding::Overlay;
 use crate::host::Host;
 use crate::prober::{Path, PathId};
 use crate::sleeve::SLEEVE;
-use crate::{FASTDP, PathStatus};
+use crate::{FASTDP, PathStatus, StackBypass};
 
 /// Silence on all paths, beyond two round trips, after which none is reported as working.
 const SILENCE: Duration = Duration::from_secs(2);
@@ -116,9 +116,12 @@ impl Peer {
             ),
             PathId::Vxlan => {
                 let has_failed = self.prober.get(PathId::Bypass).is_some_and(Path::is_down);
-                let failed = has_failed.then_some("packets that skip it do not reach the peer");
-                let why = self.route_of(PathId::Vxlan)?.needs_stack.as_deref().or(failed)?;
-                (!why.is_empty()).then(|| format!("through the host's stack: {why}"))
+                let why = match &self.route_of(PathId::Vxlan)?.bypass {
+                    StackBypass::Forbidden(why) => why,
+                    StackBypass::Allowed if has_failed => "packets that skip it do not reach the peer",
+                    StackBypass::Allowed | StackBypass::Unsupported => return None,
+                };
+                Some(format!("through the host's stack: {why}"))
             }
             _ => None,
         }

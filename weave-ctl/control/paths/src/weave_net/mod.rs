@@ -201,13 +201,13 @@ impl Adapter {
             PathInput::Route(_, route) => {
                 self.is_changed = true;
                 let limit = route.limit();
-                let needs_stack = route.needs_stack.is_some();
+                let may_bypass = route.bypass.is_allowed();
                 let is_measured = neighbour.switch.sleeve().is_some_and(Forwarder::established);
                 let earlier = neighbour.route.replace(route);
                 if is_measured && earlier.as_ref().map(UnderlayRoute::limit) != Some(limit) {
                     self.drive(now, mesh, conn, |switch| switch.on_sleeve(now, limit));
                 }
-                if earlier.is_none_or(|old| old.needs_stack.is_some() != needs_stack) {
+                if earlier.is_none_or(|old| old.bypass.is_allowed() != may_bypass) {
                     self.drive(now, mesh, conn, |switch| switch.fastdp_heartbeat());
                 }
             }

@@ -17,7 +17,7 @@ use crate::forwarding::{FastPath, Overlay, SleevePath};
 use crate::mtu::{ESP_OVERHEAD, WEAVE_NET_MTU};
 use crate::sleeve::headers::Headers;
 use crate::sleeve::{Limits, PathState, SLEEVE, Transport};
-use crate::{Config, FASTDP, NewConnection, NewPath, Protection, SessionId, UnderlayRoute};
+use crate::{Config, FASTDP, NewConnection, NewPath, Protection, SessionId, StackBypass, UnderlayRoute};
 
 /// Result of [`Neighbour::vxlan_limit`].
 pub(crate) struct VxlanLimit {
@@ -267,18 +267,17 @@ impl Neighbour {
 
     /// Returns whether the host's owner allows stack bypass. Weave Net cannot validate it, so it is then used.
     fn may_skip_stack(&self) -> bool {
-        !self.is_encrypted()
-            && self
-                .route
-                .as_ref()
-                .is_some_and(|route| route.needs_stack.is_none())
+        !self.is_encrypted() && self.route.as_ref().is_some_and(|route| route.bypass.is_allowed())
     }
 
     /// Explains why the fast path takes this host's stack.
     fn detour(&self) -> Option<String> {
-        let why = self.route.as_ref()?.needs_stack.as_deref();
-        why.filter(|why| !why.is_empty() && !self.is_encrypted())
-            .map(|why| format!("through the host's stack: {why}"))
+        match &self.route.as_ref()?.bypass {
+            StackBypass::Forbidden(why) if !self.is_encrypted() => {
+                Some(format!("through the host's stack: {why}"))
+            }
+            _ => None,
+        }
     }
 
     /// Returns the fast path for the forwarding tables. Without a route it is not usable, but the neighbour may already

@@ -147,3 +147,31 @@ async fn relayed_probes_are_not_traffic_and_do_not_loop() {
     };
     relay.wait_for("the hop limit", has_ended).await;
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn floods_through_a_relay_are_traffic_only_for_the_relay() {
+    let a = Host::new(1).await;
+    let b = Host::new(2).await;
+    let relay = Host::new(3).await;
+    a.connect(&relay, 1, true).await;
+    let id = add_session(&a, &b, 1);
+    let tree = FloodTree {
+        from: None,
+        hops: vec![(b.name, NextHop::Sleeve(id))],
+    };
+    a.engine.set_tables(Tables {
+        relays: [(b.name, SessionId::Connection(1))].into(),
+        floods: [(a.name, tree)].into(),
+        ..Tables::default()
+    });
+    a.ip("link set sleeve up").await;
+    // Nobody answers the request for the address.
+    a.command("ping", &format!("-c 1 -W 0.1 {}", b.address())).await;
+    let sent = |peer: &Host| {
+        let sample = a.engine.meter().take(TrafficSource::Sleeve(peer.name));
+        sample.unwrap().sent_packets
+    };
+    a.wait_for("a flood", |_| sent(&relay) > 0).await;
+    assert_eq!(sent(&b), 0);
+}
