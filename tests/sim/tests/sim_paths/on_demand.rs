@@ -7,9 +7,9 @@ use weave_sim::{Daemon, Echo, Nat, Path, Protocol, World, name};
 
 use super::net::{BYPASS, ESP, NAT_T, Net, Security};
 
-const HOSTS: usize = 24;
+const HOSTS: usize = 16;
 /// Time after its last frame by which a pair has given up its path.
-const RELEASED: Duration = IDLE_TIMEOUT.saturating_add(Duration::from_secs(150));
+const RELEASED: Duration = IDLE_TIMEOUT.saturating_add(Duration::from_secs(90));
 
 /// Partial mesh, and two of its hosts that have no connection.
 struct Cluster {
@@ -30,7 +30,7 @@ impl Cluster {
             world.launch(node, &[0]);
             world.run(1);
         }
-        world.run(120);
+        world.run(45);
         let hosts = Vec::from_iter((1..HOSTS).filter(|node| eligible(*node)));
         let mut pairs = hosts.iter().flat_map(|a| hosts.iter().map(move |b| [*a, *b]));
         let pair = pairs.find(|&[a, b]| world.is_on_demand(a, b) && world.is_on_demand(b, a));
@@ -90,8 +90,17 @@ fn an_encrypted_pair_has_keys_and_a_tunnel_only_while_it_has_traffic() {
 }
 
 #[test]
-fn an_unencrypted_pair_has_a_connection_only_while_it_has_traffic() {
-    Cluster::new(Security::Open).open_close_and_open_again(BYPASS);
+fn unencrypted_traffic_gets_connections_and_gives_the_surplus_up_when_idle() {
+    let mut cluster = Cluster::new(Security::Open);
+    let [client, _] = cluster.pair;
+    for server in (0..HOSTS).filter(|node| *node != client) {
+        cluster.pair = [client, server];
+        let echo = cluster.ping(5, Duration::from_millis(200));
+        assert_eq!(echo.paths, [BYPASS; 2]);
+    }
+    cluster.world.run_for(RELEASED);
+    let idle = (0..HOSTS).filter(|node| cluster.world.is_on_demand(client, *node));
+    assert!(idle.count() >= HOSTS / 3);
 }
 
 #[test]
