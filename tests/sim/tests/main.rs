@@ -15,5 +15,6 @@ mod sim_names;
 mod sim_networks;
 mod sim_partial;
 mod sim_paths;
+mod sim_policy;
 mod sim_restart;
 mod sim_roster;

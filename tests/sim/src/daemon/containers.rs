@@ -58,13 +58,19 @@ fn port((ifindex, addr): (u32, Address)) -> PortInfo {
     }
 }
 
-/// Returns a policy that applies to all containers. The port that it opens tells it from other editions.
+/// Returns a policy that applies to all containers, or with the name `SERVER-from-CLIENT` to those two. The port that it
+/// opens tells it from other editions.
 pub(crate) fn document(name: &str, edition: u16) -> Document {
+    let only = |container| json!({"matchLabels": {"name": container}});
+    let (subject, from) = match name.split_once("-from-") {
+        Some((server, client)) => (only(server), json!([{"podSelector": only(client)}])),
+        None => (json!({}), json!([])),
+    };
     let source = json!({
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
         "metadata": {"name": name},
-        "spec": {"podSelector": {}, "ingress": [{"ports": [{"port": edition}]}]},
+        "spec": {"podSelector": subject, "ingress": [{"from": from, "ports": [{"port": edition}]}]},
     });
     weave_policy::yaml::parse(name, &source.to_string())
         .unwrap()
@@ -99,6 +105,13 @@ impl World<Daemon> {
         let seen = PortChange::Seen(port((ifindex, addr)));
         self.tell(node, Input::Policy(PolicyInput::Ports(seen)));
         self.send_request(node, ClientRequest::Admit(id.to_owned(), ifindex));
+    }
+
+    /// Returns the name of the container that has an address according to the rules in a host's kernel.
+    #[must_use]
+    pub fn enforced_holder(&self, node: usize, addr: Address) -> Option<&str> {
+        let world = self.nodes[node].containers.enforced.as_ref()?;
+        Some(&world.workload(Ipv4Addr::from(addr).into())?.name)
     }
 
     /// Deletes the port of a container, if it has one.

@@ -91,6 +91,7 @@ impl World<Daemon> {
             ClientRequest::Report => Request::Report(Detail::All),
             ClientRequest::Admit(name, ifindex) => {
                 let workload = Workload {
+                    labels: [("name".to_owned(), name.clone())].into(),
                     name,
                     namespace: "default".to_owned(),
                     ..Workload::default()

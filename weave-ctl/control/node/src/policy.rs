@@ -15,7 +15,7 @@ mod ports;
 mod status;
 mod waiting;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,6 +140,8 @@ pub(crate) struct Policy {
     /// Time at which the wait for a neighbour's documents ends; `None` while the node starts.
     known_from: Option<Now>,
     waiters: Vec<Waiter>,
+    /// Time at which an address has lost its container, while other hosts may not know that yet.
+    vacated: BTreeMap<IpAddr, Now>,
     /// Changes that are not queued for the disk yet. While no policy exists they wait for the next tick, so that saving
     /// them does not slow down the attaching of containers.
     unsaved: Updates,
@@ -197,6 +199,7 @@ impl Policy {
             receipts: Vec::new(),
             known_from: None,
             waiters: Vec::new(),
+            vacated: BTreeMap::new(),
             unsaved,
             documents_lost,
             has_left: false,
@@ -391,6 +394,11 @@ impl Policy {
             && self.knows_sources(context)
         {
             self.enforce(context, out);
+        }
+        if self.last.revision == self.revision {
+            // A question may come after the attempt that has covered its records.
+            let receipts = self.channel.take_receipts();
+            self.confirm(receipts);
         }
         self.answer_waiters(context, out);
         if !self.unsaved.is_empty() && (is_tick || self.has_policies()) {
@@ -640,18 +648,24 @@ impl Policy {
 
     fn finish(&mut self, attempt: Attempt, receipts: Receipts) {
         let error = attempt.result.first_error();
-        if !receipts.is_empty() {
-            self.receipts.push(DueReceipts {
-                receipts,
-                is_enforced: error.is_none(),
-            });
-        }
         if let Some(why) = error {
             self.errors += 1;
             if self.last.result.first_error() != error {
                 tracing::error!(error = %why, "cannot enforce network policy");
             }
         }
+        self.note_vacated(&attempt);
         self.last = attempt;
+        self.confirm(receipts);
+    }
+
+    /// Queues receipts for records that the latest attempt covers.
+    fn confirm(&mut self, receipts: Receipts) {
+        if !receipts.is_empty() {
+            self.receipts.push(DueReceipts {
+                receipts,
+                is_enforced: self.last.result.first_error().is_none(),
+            });
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! Gossip channel `weave-policy` (control.md 6.4): spreads the [`Records`], and confirms to their origin that they are
 //! enforced. A message consists of lines of JSON. Weave Net peers relay the channel without reading it.
+//!
+//! Every host confirms a document. Containers change often and concern few hosts, so only those that are asked confirm them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +14,7 @@ use weave_mesh::serial;
 use weave_types::name::PeerName;
 
 use crate::PolicyError;
-use crate::records::{Entry, LIMITS, Records};
+use crate::records::{BUCKETS, Entry, LIMITS, Records};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-policy";
@@ -36,14 +38,28 @@ impl Receipts {
     /// Sends the confirmations. `enforced`: whether the kernel has the rules that follow from the records.
     pub fn send(self, out: &mut dyn ChannelContext, enforced: bool) {
         for (origin, versions) in self.0 {
-            let confirmation = serde_json::to_vec(&Confirmation { versions, enforced });
-            // An origin that cannot be reached does not wait for this host.
-            let _ = out.unicast(origin, confirmation.unwrap_or_default());
+            Unicast::Confirmation(Confirmation { versions, enforced }).send(out, origin);
         }
     }
 }
 
-/// Unicast to the origin of records.
+/// Message between the origin of records and one other host.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Unicast {
+    /// Asks for the confirmation of records with containers, which may arrive later than the question.
+    Question(Versions),
+    Confirmation(Confirmation),
+}
+
+impl Unicast {
+    fn send(&self, out: &mut dyn ChannelContext, to: PeerName) {
+        // Nobody waits for a host that cannot be reached.
+        let _ = out.unicast(to, serde_json::to_vec(self).unwrap_or_default());
+    }
+}
+
+/// Answer to the origin of records.
 #[derive(Default, Serialize, Deserialize)]
 struct Confirmation {
     versions: Versions,
@@ -66,6 +82,10 @@ pub struct PolicyChannel {
     /// Keys for [`RecordSet::unannounced`].
     changed: Keys,
     receipts: Receipts,
+    /// Hosts that are yet to be asked to confirm this host's containers.
+    to_ask: BTreeSet<PeerName>,
+    /// Latest question of each host, without the records that have receipts.
+    questions: BTreeMap<PeerName, Versions>,
     /// Confirmations that deliveries wait for.
     confirmed: BTreeMap<PeerName, Confirmation>,
     /// Whether another host has replaced a record of this host.
@@ -88,6 +108,8 @@ impl PolicyChannel {
             records,
             changed: Keys::new(),
             receipts: Receipts::default(),
+            to_ask: BTreeSet::new(),
+            questions: BTreeMap::new(),
             confirmed: BTreeMap::new(),
             is_contradicted: false,
             has_announced: false,
@@ -106,7 +128,7 @@ impl PolicyChannel {
     /// Returns whether [`Self::send_changes`] has something to do.
     #[must_use]
     pub fn has_unsent(&self) -> bool {
-        !self.records.unsent.is_empty() || self.is_in_use() && !self.has_announced
+        !self.records.unsent.is_empty() || !self.to_ask.is_empty() || self.is_in_use() && !self.has_announced
     }
 
     /// Returns whether another host has replaced a record of this host, which must then publish its containers and its
@@ -124,19 +146,47 @@ impl PolicyChannel {
             keys.extend(self.records.own_entries().map(Entry::key));
         }
         self.broadcast(out, keys);
+        let question = Unicast::Question(self.container_versions());
+        for host in std::mem::take(&mut self.to_ask) {
+            question.send(out, host);
+        }
     }
 
-    /// Returns a [`Delivery`] that waits for all reachable hosts with containers to confirm the unsent changes. Sends
-    /// nothing itself.
-    pub fn delivery(&self, is_reachable: impl Fn(PeerName) -> bool) -> Delivery {
+    /// Returns the versions of the records with this host's containers.
+    fn container_versions(&self) -> Versions {
+        let containers = self.records.own_containers();
+        containers.map(|entry| (entry.key(), entry.version.number)).collect()
+    }
+
+    /// Returns whether this host's containers have changed since [`Self::send_changes`].
+    #[must_use]
+    pub fn has_unsent_containers(&self) -> bool {
+        let mut containers = self.records.own_containers();
+        containers.any(|entry| self.records.unsent.contains(&entry.key()))
+    }
+
+    /// Returns a [`Delivery`] that waits for `hosts` to confirm this host's containers, as they are now.
+    pub fn deliver_containers(&mut self, hosts: BTreeSet<PeerName>) -> Delivery {
+        self.to_ask.extend(&hosts);
+        Delivery {
+            versions: self.container_versions(),
+            missing: hosts,
+            failed: BTreeSet::new(),
+        }
+    }
+
+    /// Returns a [`Delivery`] that waits for `hosts` to confirm the unsent changes.
+    pub fn deliver_unsent(&mut self, hosts: BTreeSet<PeerName>) -> Delivery {
+        if self.has_unsent_containers() {
+            self.to_ask.extend(&hosts);
+        }
         let version = |key: &u64| {
             let entry = self.records.entries.get(key)?;
             (entry.record.origin == self.records.own).then_some((*key, entry.version.number))
         };
-        let hosts = self.records.hosts().into_keys();
         Delivery {
             versions: self.records.unsent.iter().filter_map(version).collect(),
-            missing: hosts.filter(|host| is_reachable(*host)).collect(),
+            missing: hosts,
             failed: BTreeSet::new(),
         }
     }
@@ -154,10 +204,9 @@ impl PolicyChannel {
             }
             delivery.missing.retain(|host| {
                 let confirmation = self.confirmed.get(host);
-                let confirmed = |key| confirmation?.versions.get(key);
-                delivery.versions.iter().any(|(key, version)| {
-                    confirmed(key).is_none_or(|has| serial::order(*has, *version, u64::MAX).is_lt())
-                })
+                let confirmed = |key| confirmation?.versions.get(key).copied();
+                let mut versions = delivery.versions.iter();
+                versions.any(|(key, version)| !is_at_least(confirmed(key), *version))
             });
             is_needed |= !delivery.missing.is_empty();
         }
@@ -166,15 +215,26 @@ impl PolicyChannel {
         }
     }
 
-    /// Returns the records that were received since the last call. Without documents nobody waits for confirmations.
+    /// Returns the documents that were received since the last call, and the received records that a host has asked about.
     pub fn take_receipts(&mut self) -> Receipts {
-        let receipts = std::mem::take(&mut self.receipts);
-        if self.is_in_use() {
-            receipts
-        } else {
-            Receipts::default()
-        }
+        let mut receipts = std::mem::take(&mut self.receipts);
+        let entries = &self.records.entries;
+        self.questions.retain(|host, asked| {
+            let has_arrived = |key: &u64, version: &mut u64| {
+                let held = entries.get(key).map(|entry| entry.version.number);
+                is_at_least(held, *version)
+            };
+            for (key, version) in asked.extract_if(.., has_arrived) {
+                receipts.0.entry(*host).or_default().insert(key, version);
+            }
+            !asked.is_empty()
+        });
+        receipts
     }
+}
+
+fn is_at_least(version: Option<u64>, wanted: u64) -> bool {
+    version.is_some_and(|version| serial::order(version, wanted, u64::MAX).is_ge())
 }
 
 fn now_ms(out: &dyn ChannelContext) -> u64 {
@@ -194,6 +254,7 @@ impl PolicyChannel {
         let key = entry.key();
         let origin = entry.record.origin;
         let version = entry.version.number;
+        let is_document = entry.document_id().is_some();
         valid.insert(key);
         let standing = if out.is_known(origin) {
             Standing::Present
@@ -215,7 +276,7 @@ impl PolicyChannel {
             new.insert(key);
             // Keys are hashes, so a record of another origin can be made to replace one of this host.
             self.is_contradicted |= [Some(origin), known].contains(&Some(self.records.own));
-            if origin != self.records.own {
+            if is_document && origin != self.records.own {
                 self.receipts.0.entry(origin).or_default().insert(key, version);
             }
         }
@@ -289,13 +350,21 @@ impl RecordSet for PolicyChannel {
     }
 
     fn on_message(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) {
-        if out.is_known(from)
-            && let Ok(Confirmation { versions, enforced }) = serde_json::from_slice(payload)
-        {
-            let confirmed = self.confirmed.entry(from).or_default();
-            let is_known = |(key, _): &(u64, u64)| self.records.entries.contains_key(key);
-            confirmed.versions.extend(versions.into_iter().filter(is_known));
-            confirmed.enforced = enforced;
+        if !out.is_known(from) {
+            return;
+        }
+        match serde_json::from_slice(payload) {
+            Ok(Unicast::Question(versions)) if versions.len() <= BUCKETS.into() => {
+                self.questions.retain(|host, _| out.is_known(*host));
+                self.questions.insert(from, versions);
+            }
+            Ok(Unicast::Confirmation(Confirmation { versions, enforced })) => {
+                let confirmed = self.confirmed.entry(from).or_default();
+                let is_known = |(key, _): &(u64, u64)| self.records.entries.contains_key(key);
+                confirmed.versions.extend(versions.into_iter().filter(is_known));
+                confirmed.enforced = enforced;
+            }
+            _ => {}
         }
     }
 

@@ -37,8 +37,8 @@
 //! comes or goes changes only the identities of its addresses, unless it needs a new identity or rule set.
 //!
 //! **New containers.** The sequence that attaches a container calls `admit` before the port comes up. It returns when
-//! this host enforces the container's rules, and the other hosts have confirmed its labels. Labels are gossiped even
-//! without policies, so that the first policy finds them complete.
+//! this host enforces the container's rules, and the hosts whose rules can select it have confirmed its labels. Labels are
+//! gossiped even without policies, so that the first policy finds them complete.
 
 mod authority;
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::workload::{Workload, check_name};
 
 /// Number of records among which a host divides its containers. Because the number is fixed, ended containers leave no
 /// tombstones behind.
-const BUCKETS: u8 = 16;
+pub(crate) const BUCKETS: u8 = 16;
 /// Maximum size of one encoded record, in bytes.
 const MAX_RECORD: usize = 2 << 20;
 /// Limits of the channel, in bytes.
@@ -108,12 +108,16 @@ pub(crate) struct Record {
 impl Content {
     fn key(&self, origin: PeerName) -> u64 {
         let name = match self {
-            Self::Endpoints { bucket, .. } => format!("{origin} {bucket}"),
+            Self::Endpoints { bucket, .. } => return bucket_key(origin, *bucket),
             Self::Document { id, file: None, .. } => id.to_string(),
             Self::Document { id, .. } => format!("{origin} {id}"),
         };
         hash(name.as_bytes())
     }
+}
+
+fn bucket_key(origin: PeerName, bucket: u8) -> u64 {
+    hash(format!("{origin} {bucket}").as_bytes())
 }
 
 /// Checked record.
@@ -424,6 +428,11 @@ impl Records {
     pub(crate) fn own_entries(&self) -> impl Iterator<Item = &Entry> {
         let all = self.entries.values();
         all.filter(|entry| entry.record.origin == self.own)
+    }
+
+    /// Returns the records with this host's containers.
+    pub(crate) fn own_containers(&self) -> impl Iterator<Item = &Entry> {
+        (0..BUCKETS).filter_map(|bucket| self.entries.get(&bucket_key(self.own, bucket)))
     }
 
     /// Publishes the changes of this host's policy directory. `files` has the documents of each file, or `None` for a

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use crate::Direction;
 use crate::block::Block;
-use crate::document::{Document, NAME_LABEL, Peer, Pods};
-use crate::rules::{Decision, RuleSet};
+use crate::document::{Action, Document, NAME_LABEL, Peer, Pods};
+use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::selector::Match;
 use crate::workload::{Labels, Port, Workload};
 
@@ -162,9 +162,46 @@ impl World {
             .find(|document| !document.is_audit && applies(document))
     }
 
+    /// Returns the policies whose verdicts depend on whether a host knows the container of a port. All others treat its
+    /// addresses like unknown ones.
+    pub fn policies_about(&self, port: &LocalPort) -> impl Iterator<Item = &Arc<Document>> {
+        self.policies().filter(move |document| {
+            let mut rules = Direction::BOTH
+                .into_iter()
+                .flat_map(|direction| PlacedRule::all(document, direction));
+            rules.any(|placed| self.singles_out(&placed, port))
+        })
+    }
+
+    fn singles_out(&self, placed: &PlacedRule<'_>, port: &LocalPort) -> bool {
+        let Some(workload) = &port.workload else {
+            return true;
+        };
+        let is_egress = placed.direction == Direction::Egress;
+        let contains = |block: &Block| port.addresses.iter().any(|own| block.contains((*own).into()));
+        let names_it = |peer: &Peer| match peer {
+            Peer::Pods(pods) => self.selects(pods, workload) != Match::No,
+            // A flood is denied if it would reach a known container at a forbidden address.
+            Peer::Addresses { block, except } => {
+                let is_forbidden = placed.rule.action != Action::Accept && contains(block);
+                is_egress && (is_forbidden || except.iter().any(contains))
+            }
+            Peer::Nodes(_) | Peer::Unsupported => false,
+        };
+        let names_ports = !workload.ports.is_empty() || !workload.inherited.ports.is_empty();
+        placed.rule.peers.iter().any(names_it) || is_egress && names_ports && placed.has_named_ports()
+    }
+
+    /// Returns the addresses that had a container in `earlier`, and have another one or none now.
+    pub fn vacated_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = IpAddr> {
+        let holders = earlier.holders.iter();
+        let vacated = holders.filter(|(address, holder)| self.holders.get(address) != Some(holder));
+        vacated.map(|(address, _)| *address)
+    }
+
     /// Returns whether a document's rules may apply to a container.
     #[must_use]
-    pub(crate) fn is_subject(&self, document: &Document, workload: &Workload) -> bool {
+    pub fn is_subject(&self, document: &Document, workload: &Workload) -> bool {
         document
             .policy
             .as_ref()

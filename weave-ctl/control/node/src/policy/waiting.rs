@@ -1,13 +1,17 @@
 //! Requests that are answered once their change is enforced, on this host and on the others.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use weave_api_types::policy::TOO_LARGE;
+use weave_policy::document::Document;
 use weave_policy::gossip::Delivery;
 use weave_types::Now;
+use weave_types::name::PeerName;
 use weave_types::sources::Sources;
 
-use super::{Context, Policy};
+use super::{Attempt, Context, Policy};
 use crate::{Output, Reply, RequestError, RequestId};
 
 /// Maximum wait for other hosts to learn of a new container. After that, its first packets to them may be dropped.
@@ -24,7 +28,8 @@ pub(super) struct Waiter {
     since: Now,
     /// Interface index of the port that is being attached.
     port: Option<u32>,
-    delivery: Delivery,
+    /// `None` until this host enforces the rules of the port, which tell what other hosts are concerned.
+    delivery: Option<Delivery>,
 }
 
 impl Policy {
@@ -36,10 +41,14 @@ impl Policy {
         port: Option<u32>,
     ) {
         self.collect_changes(context.time);
-        let delivery = if port.is_none() || self.has_policies() {
-            self.channel.delivery(|host| context.mesh.peer(host).is_some())
+        let delivery = if port.is_none() {
+            let hosts = self.channel.records.hosts().into_keys();
+            let hosts = hosts.filter(|host| context.can_confirm(*host));
+            Some(self.channel.deliver_unsent(hosts.collect()))
+        } else if self.has_policies() && self.channel.has_unsent_containers() {
+            None
         } else {
-            Delivery::default()
+            Some(Delivery::default())
         };
         self.waiters.push(Waiter {
             request,
@@ -62,20 +71,85 @@ impl Policy {
     pub(super) fn answer_waiters(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
         let mut waiters = std::mem::take(&mut self.waiters);
         self.channel
-            .check(waiters.iter_mut().map(|waiter| &mut waiter.delivery));
+            .check(waiters.iter_mut().filter_map(|waiter| waiter.delivery.as_mut()));
         for mut waiter in waiters {
-            let can_confirm = |host| context.mesh.peer(host).is_some() && !context.mesh.is_weave_net(host);
-            waiter.delivery.missing.retain(|host| can_confirm(*host));
-            match self.result(context, &waiter).transpose() {
+            match self.result(context, &mut waiter).transpose() {
                 Some(result) => out.push(Output::Answer(waiter.request, result.map(Reply::Warnings))),
                 None => self.waiters.push(waiter),
             }
         }
     }
 
+    /// Remembers the addresses that lose their container with an attempt, for as long as a new container would wait.
+    pub(super) fn note_vacated(&mut self, attempt: &Attempt) {
+        self.vacated.retain(|_, at| attempt.at < *at + CONTAINER_TIMEOUT);
+        let vacated = attempt.world.vacated_since(&self.last.world);
+        self.vacated.extend(vacated.map(|address| (address, attempt.at)));
+    }
+
+    /// Returns the other hosts whose verdicts change once they know the container at a port.
+    fn concerned_hosts(&self, context: &Context<'_>, ifindex: u32) -> BTreeSet<PeerName> {
+        let world = &self.last.world;
+        let Some(port) = world.ports.get(&ifindex) else {
+            return BTreeSet::new();
+        };
+        // A host that still knows the last holder of an address would give its rights and connections to this one.
+        let is_reused = port.addresses.iter().any(|own| self.vacated.contains_key(own));
+        let policies = if is_reused {
+            Vec::from_iter(world.policies())
+        } else {
+            Vec::from_iter(world.policies_about(port))
+        };
+        let mut hosts = BTreeSet::new();
+        for (host, endpoint) in self.channel.records.remote_endpoints() {
+            // The other host may know labels that this one lacks.
+            let holder = self.cluster.holder(endpoint);
+            let applies = |policy: &&Arc<Document>| {
+                let known = holder.as_ref();
+                known.is_none_or(|holder| world.is_subject(policy, &holder.workload))
+            };
+            if !hosts.contains(&host) && policies.iter().any(applies) {
+                hosts.insert(host);
+            }
+        }
+        hosts.retain(|host| context.can_confirm(*host));
+        hosts
+    }
+
     /// Returns the warnings for a request; `None` while it has to wait.
-    fn result(&self, context: &Context<'_>, waiter: &Waiter) -> Result<Option<Vec<String>>, RequestError> {
-        let waited = context.time.now.saturating_sub(waiter.since);
+    fn result(
+        &mut self,
+        context: &Context<'_>,
+        waiter: &mut Waiter,
+    ) -> Result<Option<Vec<String>>, RequestError> {
+        let now = context.time.now;
+        let Some(mut warnings) = self.local_result(now, waiter)? else {
+            return Ok(None);
+        };
+        let delivery = waiter.delivery.get_or_insert_with(|| {
+            let hosts = waiter.port.map(|port| self.concerned_hosts(context, port));
+            waiter.since = now;
+            self.channel.deliver_containers(hosts.unwrap_or_default())
+        });
+        delivery.missing.retain(|host| context.can_confirm(*host));
+        let timeout = waiter.port.map_or(DOCUMENT_TIMEOUT, |_| CONTAINER_TIMEOUT);
+        if !delivery.missing.is_empty() && now < waiter.since + timeout {
+            return Ok(None);
+        }
+        for (hosts, what) in [
+            (&delivery.missing, "has not confirmed the change"),
+            (&delivery.failed, "cannot enforce network policy"),
+        ] {
+            for peer in hosts.iter().filter_map(|host| context.mesh.peer(*host)) {
+                warnings.push(format!("host {} {what}: run 'weave doctor' there", peer.nickname));
+            }
+        }
+        Ok(Some(warnings))
+    }
+
+    /// As [`Self::result`], but for this host alone.
+    fn local_result(&self, now: Now, waiter: &Waiter) -> Result<Option<Vec<String>>, RequestError> {
+        let waited = now.saturating_sub(waiter.since);
         let result = &self.last.result;
         let unreported = |what: &str| {
             if waited > KUBERNETES_TIMEOUT {
@@ -126,18 +200,12 @@ impl Policy {
         } else if let Some(why) = result.first_error() {
             warnings.push(format!("this host cannot enforce network policy: {why}"));
         }
-        let timeout = waiter.port.map_or(DOCUMENT_TIMEOUT, |_| CONTAINER_TIMEOUT);
-        if !waiter.delivery.missing.is_empty() && waited < timeout {
-            return Ok(None);
-        }
-        for (hosts, what) in [
-            (&waiter.delivery.missing, "has not confirmed the change"),
-            (&waiter.delivery.failed, "cannot enforce network policy"),
-        ] {
-            for peer in hosts.iter().filter_map(|host| context.mesh.peer(*host)) {
-                warnings.push(format!("host {} {what}: run 'weave doctor' there", peer.nickname));
-            }
-        }
         Ok(Some(warnings))
+    }
+}
+
+impl Context<'_> {
+    fn can_confirm(&self, host: PeerName) -> bool {
+        self.mesh.peer(host).is_some() && !self.mesh.is_weave_net(host)
     }
 }
