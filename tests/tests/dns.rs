@@ -271,10 +271,10 @@ fn dns_options_commands_and_response_sizes() {
 
         // Invalid arguments are refused.
         for (wrong, code, part) in [
-            ("dns-add 192.0.2.1", 1, "Usage:"),
-            ("dns-add", 1, "Usage:"),
-            ("dns-remove a b", 1, "Usage:"),
-            ("dns-lookup", 1, "Usage:"),
+            ("dns-add 192.0.2.1", 1, "--help"),
+            ("dns-add", 1, "--help"),
+            ("dns-remove a b", 1, "--help"),
+            ("dns-lookup", 1, "--help"),
             ("dns-add netns:nope", 1, "nope"),
         ] {
             let words: Vec<&str> = wrong.split(' ').collect();

@@ -297,7 +297,7 @@ fn commands_fail_without_a_daemon() {
 
 #[test]
 #[ignore = "needs root"]
-fn invalid_commands_print_the_usage() {
+fn invalid_commands_point_to_the_help() {
     Plan::mesh(1).test("usage", |lab: &Lab| {
         let host = lab.host(1)?;
         let message = host.weave(&["frobnicate"])?.fails_with(1)?;
@@ -305,7 +305,10 @@ fn invalid_commands_print_the_usage() {
             message.starts_with("Unknown weave command 'frobnicate'"),
             "{message}"
         );
-        ensure!(message.contains("Usage:"), "{message}");
+        ensure!(
+            message.contains("weave help") && message.lines().count() < 5,
+            "{message}"
+        );
         host.weave(&[])?.fails_with(1)?;
 
         // `help` prints the usage to standard error, and succeeds.

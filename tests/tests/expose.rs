@@ -297,7 +297,7 @@ fn exposed_addresses_survive_restarts_but_not_a_reset() {
                 (&["expose", "nonsense"][..], "'nonsense' is not an address"),
                 (
                     &["expose", "-h", "a.weave.local", "-h", "b.weave.local"],
-                    "Usage:",
+                    "--help",
                 ),
                 (&["hide", "a.weave.local"], "is not an address"),
                 (&["expose", "net:10.98.0.0/24"], "out of bounds"),

@@ -79,7 +79,7 @@ fn split(args: &[String]) -> Result<(Requested, &str), Failure> {
     match address::leading(args)? {
         (_, [container]) if args.len() == 1 => Ok((Vec::new(), container)),
         (addresses, [container]) => Ok((addresses, container)),
-        (_, []) => Err(crate::usage::error("no container was given\n\n")),
+        (_, []) => Err(crate::usage::error("no container was given")),
         (_, rest) => Err(crate::usage::error(&address::unexpected_arguments(
             rest,
             "more than one container",
@@ -126,7 +126,7 @@ mod tests {
     fn exactly_one_container_is_required() {
         for args in [&["10.0.0.1/8"][..], &["a", "b"], &["a", "10.0.0.1/8"]] {
             let args: Vec<String> = args.iter().map(|a| (*a).to_owned()).collect();
-            assert!(split(&args).unwrap_err().text.contains("Usage:"));
+            assert!(split(&args).unwrap_err().text.ends_with(crate::usage::HINT));
         }
     }
 }

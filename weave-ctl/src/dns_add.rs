@@ -52,11 +52,11 @@ impl RawArgs {
         let (addresses, rest) = self.args.split_at(count);
         let container = match rest {
             [] if self.name.is_none() => {
-                return Err(crate::usage::error("give a container, or a name with -h\n\n"));
+                return Err(crate::usage::error("give a container, or a name with -h"));
             }
             [] => None,
             [container] => Some(container.as_str()),
-            _ => return Err(crate::usage::error("more than one container\n\n")),
+            _ => return Err(crate::usage::error("more than one container")),
         };
         let parse = |text: &String| text.parse().map_err(|_| failure!("invalid IP Address: {text}"));
         Ok(NameArgs {
@@ -111,7 +111,11 @@ mod tests {
         }
         for (args, name) in [("10.0.0.1", None), ("c d", None), ("c 10.0.0.1", Some("n"))] {
             assert!(
-                raw(args, name).parse().unwrap_err().text.contains("Usage:"),
+                raw(args, name)
+                    .parse()
+                    .unwrap_err()
+                    .text
+                    .ends_with(crate::usage::HINT),
                 "{args}"
             );
         }

@@ -227,7 +227,7 @@ fn run(args: &[String], mut env: Env) -> Outcome {
         return outcome;
     }
     match name {
-        None => return Err(usage::error("")),
+        None => return Err(Failure::error(usage::text())),
         Some("help") if args.len() > 1 => {
             return parse(&[&args[1..], &["--help".to_owned()]].concat()).map(drop);
         }
@@ -293,13 +293,13 @@ fn parse(args: &[String]) -> Result<Command, Failure> {
         }
         _ if takes_options => flag_error(&e, name),
         _ => {
-            // The parser's own usage text is cut off; `usage::error` appends this program's.
+            // The parser's own usage text is cut off.
             let rendered = e.render().to_string();
             let lines = rendered.lines().take_while(|line| !line.is_empty());
             let reason = Vec::from_iter(lines.map(str::trim)).join(" ");
             let reason = reason.trim_start_matches("error: ");
             let hint = suggestion(Some(&e));
-            usage::error(&format!("{reason}\n{hint}\n"))
+            usage::error(&format!("{reason}\n{hint}"))
         }
     })
 }

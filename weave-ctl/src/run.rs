@@ -75,7 +75,7 @@ fn docker_run(args: &RunArgs) -> Result<Vec<String>, Failure> {
         let (_, after) = address::leading(rest)?;
         addresses.extend_from_slice(rest.get(..rest.len() - after.len()).unwrap_or_default());
         let Some((option, others)) = after.split_first() else {
-            return Err(crate::usage::error("no image was given\n\n"));
+            return Err(crate::usage::error("no image was given"));
         };
         rest = after;
         match option.as_str() {

@@ -81,7 +81,7 @@ fn usage_and_unknown_commands() {
         (unknown.code, unknown.text),
         (
             1,
-            format!("Unknown weave command 'no-such-thing'\n{}", usage::text())
+            format!("Unknown weave command 'no-such-thing'\n\n{}", usage::HINT)
         )
     );
     for wrong in [
@@ -100,11 +100,7 @@ fn usage_and_unknown_commands() {
     ] {
         let failure = failure(wrong);
         assert_eq!(failure.code, 1, "{wrong}");
-        assert!(
-            failure.text.ends_with(&usage::text()),
-            "{wrong}: {}",
-            failure.text
-        );
+        assert!(failure.text.ends_with(usage::HINT), "{wrong}: {}", failure.text);
     }
 }
 
@@ -370,7 +366,7 @@ async fn status_and_report() {
         (unknown.code, unknown.text),
         (
             1,
-            format!("Invalid 'weave status' sub-command: nope\n{}", usage::text())
+            format!("Invalid 'weave status' sub-command: nope\n\n{}", usage::HINT)
         )
     );
     let bad = run_in(&control, "report -f {{").await.unwrap_err();
@@ -412,12 +408,12 @@ fn errors_suggest_similar_names() {
         ),
         (
             "connect --replaces a",
-            "unexpected argument '--replaces' found\nDid you mean '--replace'?\n\n",
+            "unexpected argument '--replaces' found\nDid you mean '--replace'?\n",
         ),
     ] {
         let failure = failure(typed);
         assert_eq!(failure.code, 1);
-        assert_eq!(failure.text, format!("{hint}{}", usage::text()), "{typed}");
+        assert_eq!(failure.text, format!("{hint}\n{}", usage::HINT), "{typed}");
     }
     let flag = failure("launch --ipaloc-range 10.0.0.0/8");
     assert_eq!(
@@ -460,16 +456,6 @@ async fn status_pages_as_json() {
     let near = run_in(&control, "status connection").await.unwrap_err();
     let text = "Invalid 'weave status' sub-command: connection\nDid you mean 'connections'?\n";
     assert!(near.code == 1 && near.text.starts_with(text), "{near:?}");
-}
-
-#[test]
-fn only_a_terminal_gets_the_short_usage_text() {
-    let failure = usage::error("no such thing\n\n");
-    assert!(failure.text.ends_with(&usage::text()));
-    let short = failure.brief();
-    assert!(short.starts_with("no such thing\n\n'weave help'"), "{short}");
-    assert_eq!(usage::error("").brief(), usage::text());
-    assert_eq!(Failure::new(1, "why").brief(), "why");
 }
 
 /// Returns every command that can be run, with its words joined by `/`.

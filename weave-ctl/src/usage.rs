@@ -40,7 +40,7 @@ pub const OWN: &[&str] = &[
 /// Maximum length of a line, in characters.
 const WIDTH: usize = 80;
 
-/// Returns the text that `weave help` prints, and wrong arguments end with.
+/// Returns the text that `weave help` prints.
 pub fn text() -> String {
     let all = Command::command();
     let about = |command: &clap::Command| command.get_about().map(ToString::to_string).unwrap_or_default();
@@ -77,14 +77,12 @@ fn names_after<'a>(heading: &str, names: impl IntoIterator<Item = &'a str>) -> S
     text
 }
 
-/// Returns an error about wrong arguments: the reason, if any, with its newline, followed by the whole usage text.
+/// Last line of an error about wrong arguments. The usage text would scroll the reason out of sight.
+pub(crate) const HINT: &str = "'weave help' lists the commands, 'weave <command> --help' explains one.";
+
+/// Returns an error about wrong arguments.
 pub(crate) fn error(reason: &str) -> Failure {
-    let failure = failure!("{reason}{}", text());
-    if reason.is_empty() {
-        return failure;
-    }
-    let hint = "'weave help' lists the commands, 'weave <command> --help' explains one.";
-    failure.with_brief(format!("{}\n\n{hint}", reason.trim_end()))
+    failure!("{}\n\n{HINT}", reason.trim_end())
 }
 
 #[cfg(test)]

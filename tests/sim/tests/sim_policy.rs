@@ -61,7 +61,11 @@ fn attach(world: &mut World<Daemon>, container: &str, addr: Address) -> u64 {
     let sent = world.traffic.since(&before);
     let unicasts = sent.iter().find(|(kind, _)| *kind == (UNICAST, CHANNEL));
     let asked = unicasts.map_or(0, |(_, sent)| sent.messages.div_ceil(2));
-    assert!(asked == 0 || holder.as_deref() == Some(container), "{}", world.replay);
+    assert!(
+        asked == 0 || holder.as_deref() == Some(container),
+        "{}",
+        world.replay
+    );
     asked
 }
 

@@ -155,7 +155,9 @@ impl PolicyChannel {
     /// Returns the versions of the records with this host's containers.
     fn container_versions(&self) -> Versions {
         let containers = self.records.own_containers();
-        containers.map(|entry| (entry.key(), entry.version.number)).collect()
+        containers
+            .map(|entry| (entry.key(), entry.version.number))
+            .collect()
     }
 
     /// Returns whether this host's containers have changed since [`Self::send_changes`].

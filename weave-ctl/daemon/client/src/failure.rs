@@ -25,8 +25,6 @@ pub struct Failure {
     pub code: u8,
     /// Message for standard error, printed with a newline; nothing is printed if it is empty.
     pub text: String,
-    /// Shorter message for a terminal.
-    brief: Option<String>,
 }
 
 /// Result of a command.
@@ -38,7 +36,6 @@ impl Failure {
         Self {
             code,
             text: text.into(),
-            brief: None,
         }
     }
 
@@ -59,27 +56,11 @@ impl Failure {
         Self::new(code, "")
     }
 
-    /// Adds a shorter message, which is printed instead at a terminal.
-    #[must_use]
-    pub fn with_brief(self, brief: String) -> Self {
-        Self {
-            brief: Some(brief),
-            ..self
-        }
-    }
-
     /// Prints the message on standard error.
     pub fn print(&self) {
-        let text = wording(self.text.as_str(), self.brief());
-        if !text.is_empty() {
-            super::note(text.trim_end_matches('\n'));
+        if !self.text.is_empty() {
+            super::note(self.text.trim_end_matches('\n'));
         }
-    }
-
-    /// Returns the message for a terminal. It lacks the usage text, which would scroll the reason out of sight.
-    #[must_use]
-    pub fn brief(&self) -> &str {
-        self.brief.as_deref().unwrap_or(&self.text)
     }
 }
 
