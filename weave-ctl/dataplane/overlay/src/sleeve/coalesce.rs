@@ -19,6 +19,8 @@ const MAX_IP: usize = 65535;
 const MAX_CHUNKS: usize = 128;
 /// Offset of the IP header: length of an Ethernet header, in bytes.
 const L3: usize = 14;
+/// Length of the shortest frame from which the kernel removes a tag. Shorter ones are padded, as on Ethernet.
+const MIN_TAGGED: usize = L3 + 2;
 
 const FIN_SYN_RST_URG_ECE_CWR: u8 = 0xe7;
 const PSH: u8 = 0x08;
@@ -304,7 +306,8 @@ pub(super) fn write_single(frame: &[u8], flags: u8, tag: Option<u16>, sink: &mut
     match tag.map(tag_bytes) {
         None => sink.write(&[IoSlice::new(&vnet), IoSlice::new(frame)], 1),
         Some(tag) => {
-            let parts = [&vnet[..], macs, &tag, rest].map(IoSlice::new);
+            let padding = &[0; MIN_TAGGED][frame.len().min(MIN_TAGGED)..];
+            let parts = [&vnet[..], macs, &tag, rest, padding].map(IoSlice::new);
             sink.write(&parts, 1);
         }
     }
