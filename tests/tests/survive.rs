@@ -287,7 +287,7 @@ fn the_fast_path_works_without_tcx() {
         wait_answers(&ping, 10).context("traffic stopped after the filters were replaced")?;
         check_no_loss(ping)?;
 
-        // `reset` removes the filters from the underlay interface.
+        // `reset` removes the filters from the underlay interface, and their qdisc.
         let filters = || {
             first
                 .exec(&["tc", "filter", "show", "dev", "eth0", "ingress"])?
@@ -295,7 +295,13 @@ fn the_fast_path_works_without_tcx() {
         };
         ensure!(filters()?.contains("weave_underlay"), "{}", filters()?);
         first.weave(&["reset"])?.ok()?;
-        ensure!(filters()?.trim().is_empty(), "reset left filters: {}", filters()?);
+        let qdiscs = |host: &Host| host.sh("tc qdisc show dev eth0");
+        ensure!(!qdiscs(first)?.contains("clsact"), "reset left {}", filters()?);
+
+        // The qdisc stays while another program has a filter there.
+        second.sh("tc filter add dev eth0 egress protocol all prio 7 u32 match u32 0 0")?;
+        second.weave(&["reset"])?.ok()?;
+        ensure!(qdiscs(second)?.contains("clsact"));
         Ok(())
     });
 }

@@ -184,8 +184,16 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
     }
     warn_on_error(weave_linux::xfrm::device::remove(nl).await);
     for link in nl.links().await? {
-        attach::remove_filter(&link.name);
-        weave_overlay::policy::remove_filters(&link.name);
+        let remove = || {
+            attach::remove_filter(&link.name);
+            weave_overlay::policy::remove_filters(&link.name);
+        };
+        // The qdisc of a container's port goes with the port, and is slow to delete.
+        if bridge::is_port(&link.name) {
+            remove();
+        } else {
+            warn_on_error(nl.remove_filters(&link, remove).await);
+        }
     }
     warn_on_error(weave_linux::barrier::remove(nl, bridge).await);
     let rules = gateway::clear(nl.ns()).await;

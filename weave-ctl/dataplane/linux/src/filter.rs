@@ -21,6 +21,15 @@ fn clsact(minor: u16) -> TcHandle {
     TcHandle { major, minor }
 }
 
+/// Returns a message about the clsact qdisc of a device.
+fn qdisc(link: &Link) -> TcMessage {
+    let mut qdisc = TcMessage::with_index(link.index.cast_signed());
+    qdisc.header.parent = TcHandle::CLSACT;
+    qdisc.header.handle = clsact(0);
+    qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
+    qdisc
+}
+
 /// Returns a message about the filter with this priority, for all frames that arrive at a device.
 pub(crate) fn ingress_filter(link: &Link, priority: u16) -> TcMessage {
     let mut filter = TcMessage::with_index(link.index.cast_signed());
@@ -32,13 +41,30 @@ pub(crate) fn ingress_filter(link: &Link, priority: u16) -> TcMessage {
 impl Netlink {
     /// Gives a device the clsact qdisc, unless it has it. `action` names the purpose in an error.
     pub(crate) async fn add_clsact(&self, action: &str, link: &Link) -> Result<(), NetError> {
-        let mut qdisc = TcMessage::with_index(link.index.cast_signed());
-        qdisc.header.parent = TcHandle::CLSACT;
-        qdisc.header.handle = clsact(0);
-        qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
-        self.create(action, Message::NewQueueDiscipline(qdisc))
+        self.create(action, Message::NewQueueDiscipline(qdisc(link)))
             .await
-            .map(drop)
+    }
+
+    /// Calls `remove`, and deletes the clsact qdisc if that has removed the last filter of a device. A qdisc that was
+    /// empty before may be another program's.
+    ///
+    /// # Errors
+    /// If the kernel does not list the filters, or does not delete the qdisc.
+    pub async fn remove_filters(&self, link: &Link, remove: impl FnOnce()) -> Result<(), NetError> {
+        let had_filters = self.has_any_filter(link).await;
+        remove();
+        if !had_filters? || self.has_any_filter(link).await? {
+            return Ok(());
+        }
+        let action = format!("remove the clsact qdisc of {}", link.name);
+        self.change(&action, Message::DelQueueDiscipline(qdisc(link)))
+            .await
+    }
+
+    async fn has_any_filter(&self, link: &Link) -> Result<bool, NetError> {
+        let ingress = self.filter_priorities(link.index, TcDirection::Ingress).await?;
+        let egress = self.filter_priorities(link.index, TcDirection::Egress).await?;
+        Ok(!ingress.is_empty() || !egress.is_empty())
     }
 
     /// Returns whether the device has a filter of this priority in one direction.
