@@ -6,7 +6,7 @@ use aya_ebpf::programs::TcContext;
 use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::networks::{MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
-    Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_MACS, MAX_OWNERS, MAX_PEERS,
+    Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_PEERS,
     MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 
@@ -14,6 +14,9 @@ use crate::packet::Size;
 
 /// Flag of maps that take memory only for the entries that they have.
 const ON_DEMAND: usize = aya_ebpf::bindings::BPF_F_NO_PREALLOC as usize;
+
+/// Size of the maps that follow `--max-containers`.
+const SET_BY_LOADER: usize = 1;
 
 /// Configuration of the programs.
 #[btf_map]
@@ -25,7 +28,7 @@ pub static GENERATION: Array<u64, 1> = Array::new();
 
 /// Location of each MAC address: a peer or a local port.
 #[btf_map]
-pub static MACS: HashMap<MacKey, MacEntry, { MAX_MACS as usize }> = HashMap::new();
+pub static MACS: HashMap<MacKey, MacEntry, SET_BY_LOADER> = HashMap::new();
 
 /// Next hop of each peer, by short ID.
 #[btf_map]
@@ -63,9 +66,9 @@ pub static SUBNETS: LpmTrie<Ipv6, NetworkId, { MAX_SUBNETS as usize }> = LpmTrie
 #[btf_map]
 pub static MEMBERS: HashMap<Member, u32, { MAX_MEMBERS as usize }, ON_DEMAND> = HashMap::new();
 
-/// Owner of each IP address of the overlay, as far as it is known.
+/// Owner of each IP address of the overlay, as far as it is known. The kernel removes those that were not used for longest.
 #[btf_map]
-pub static OWNERS: LruHashMap<Ipv6, Owner, { MAX_OWNERS as usize }> = LruHashMap::new();
+pub static OWNERS: LruHashMap<Ipv6, Owner, SET_BY_LOADER> = LruHashMap::new();
 
 /// Packets by verdict and reason.
 #[btf_map]

@@ -172,7 +172,7 @@ fn check_bpf(with_shortcut: bool) {
         std::process::id()
     );
     let dir = std::path::Path::new(&dir);
-    let loaded = loader::load(dir, loader::HostNat::Off);
+    let loaded = loader::load(dir, loader::HostNat::Off, 1024);
     let maps = Maps::open(dir);
     // The open maps stay, and a failure below leaves no pins.
     std::fs::remove_dir_all(dir).unwrap();

@@ -165,7 +165,7 @@ async fn host(test: &str, own: u16, mac: Mac, peers: &[u16]) -> Host {
             .unwrap();
         let tap = open_tap();
         let link = nl.link(TAP).await.unwrap();
-        let mut datapath = Datapath::load(&dir, xdp::XdpPolicy::Off, HostNat::Off).unwrap();
+        let mut datapath = Datapath::load(&dir, xdp::XdpPolicy::Off, HostNat::Off, 1024).unwrap();
         datapath.set_short_id(own).unwrap();
         datapath.set_local_ips(&[[127, 0, 0, 1].into()]).unwrap();
         datapath.apply(&tables).unwrap();

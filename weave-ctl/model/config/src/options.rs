@@ -204,6 +204,10 @@ pub struct Config {
     /// XDP mode on the host's network cards: auto, native, generic or off
     #[arg(long, value_name = "MODE", default_value = "auto", help_heading = "Data path")]
     pub xdp: String,
+    /// Number of containers on all hosts together for which the fast path's tables have room. Each takes about 350 bytes
+    /// of this host's memory
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(16..=1_000_000), default_value = "8192", help_heading = "Data path")]
+    pub max_containers: u32,
     /// Give new containers veth pairs even if the kernel supports the faster netkit (for Kata Containers, for example)
     #[arg(long, help_heading = "Data path")]
     pub no_netkit: bool,

@@ -1,4 +1,4 @@
-//! Check for tables that are full. What does not fit is left out without an error.
+//! Check for tables that are nearly full. What does not fit is left out without an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,12 +9,16 @@ use weave_names::names::{MAX_ENTRIES, MAX_PER_ORIGIN};
 
 use super::{Code, Finding, View};
 
+/// Use of a table from which it is reported.
+const WARNING_PERCENT: usize = 90;
+
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let report = view.report;
     let mut found = Vec::new();
-    let mut limit = |what: &str, used: usize, most: usize, why, remedy| {
-        if used >= most && most > 0 {
-            let text = format!("{what} have reached their limit: {used} of {most}");
+    let mut limit = |what: &str, used: usize, most: usize, why, remedy: &str| {
+        if used.saturating_mul(100) >= most.saturating_mul(WARNING_PERCENT) && most > 0 {
+            let state = if used < most { "are near" } else { "have reached" };
+            let text = format!("{what} {state} their limit: {used} of {most}");
             found.push(Finding::warning(Code::LimitReached, text).why(why).run(remedy));
         }
     };
@@ -28,21 +32,19 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let why = "further hosts get no broadcasts, such as ARP requests";
         let remedy = "weave options set --conn-limit=200";
         limit("the next hops of a broadcast", hops, MAX_FLOOD_HOPS, why, remedy);
-        // `OWNERS` is a cache, which replaces its oldest entries. MAC addresses follow below.
-        let is_limited = |map: &&MapFill| !["OWNERS", "MACS"].contains(&map.name.as_str());
-        for map in fast.maps.iter().filter(is_limited) {
+        // `OWNERS` is a cache, which replaces its oldest entries.
+        for map in fast.maps.iter().filter(|map| map.name != "OWNERS") {
             let what = format!("the entries of the BPF map {}", map.name);
             let why = "the fast path does not know further ones";
-            let remedy = "use fewer hosts, containers or addresses of this host";
-            limit(&what, map.entries as usize, map.most as usize, why, remedy);
+            limit(&what, map.entries as usize, map.most as usize, why, &remedy_for(map));
         }
     }
-    // Sleeve's table consists of parts, of which the first is full a little earlier.
-    let macs = report.router.macs.len();
-    let most = MAX_MACS as usize / 20 * 19;
-    let why = "packets to further ones go to all hosts";
-    let remedy = "find the container that generates them: weave report";
-    limit("the MAC addresses", macs, most, why, remedy);
+    let mut maps = report.fast_datapath.iter().flat_map(|fast| &fast.maps);
+    if !maps.any(|map| map.name == "MACS") {
+        let why = "packets to further ones go to all hosts";
+        let remedy = "find the container that generates them: weave report";
+        limit("the MAC addresses", report.router.macs.len(), MAX_MACS as usize, why, remedy);
+    }
     let mut names = BTreeMap::<_, usize>::new();
     for entry in report.dns.iter().flat_map(|dns| &dns.entries) {
         *names.entry(&entry.origin).or_default() += 1;
@@ -59,4 +61,14 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let why = "further rules are enforced, but their denials are not counted";
     limit(what, counted.count(), most, why, "use fewer rules");
     found
+}
+
+fn remedy_for(map: &MapFill) -> String {
+    match map.name.as_str() {
+        // The map has two entries for each container, so this doubles it.
+        "MACS" => format!("weave options set --max-containers={}", map.most),
+        "SOURCES" => "run fewer containers on this host".to_owned(),
+        "LOCAL_IPS" => "give this host fewer addresses".to_owned(),
+        _ => "divide the cluster: no option raises this limit".to_owned(),
+    }
 }

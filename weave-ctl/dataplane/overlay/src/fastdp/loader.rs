@@ -13,12 +13,15 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::networks::{MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
-    Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_MACS, MAX_OWNERS, MAX_PEERS,
+    Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_PEERS,
     MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, File};
 
 use super::attach::Hook;
+use super::datapath::is_local;
+use super::maps::MapsError;
+use super::table::Hash;
 use crate::aggregates;
 use crate::policy::{self, pins};
 
@@ -76,26 +79,37 @@ struct MapLayout {
     name: &'static str,
     key: usize,
     value: usize,
-    max_entries: u32,
+    /// `None` if `--max-containers` decides.
+    max_entries: Option<u32>,
 }
 
 impl MapLayout {
     const fn of<K, V>(name: &'static str, max_entries: u32) -> Self {
+        Self {
+            max_entries: Some(max_entries),
+            ..Self::for_containers::<K, V>(name)
+        }
+    }
+
+    const fn for_containers<K, V>(name: &'static str) -> Self {
         let key = size_of::<K>();
         let value = size_of::<V>();
         Self {
             name,
             key,
             value,
-            max_entries,
+            max_entries: None,
         }
     }
 }
 
+/// Entries of `MACS` and `OWNERS` for each container. Those of an ended one stay for a while, and IPv6 needs its own.
+const ENTRIES_PER_CONTAINER: u32 = 2;
+
 const MAPS: [MapLayout; 17] = [
     MapLayout::of::<u32, u64>("GENERATION", 1),
     MapLayout::of::<u32, Config>("CONFIG", 1),
-    MapLayout::of::<MacKey, MacEntry>("MACS", MAX_MACS),
+    MapLayout::for_containers::<MacKey, MacEntry>("MACS"),
     MapLayout::of::<u32, NextHop>("PEERS", MAX_PEERS),
     MapLayout::of::<u32, FloodHops>("FLOODS", MAX_PEERS),
     MapLayout::of::<Listener, u32>("LISTENERS", MAX_LISTENERS),
@@ -105,7 +119,7 @@ const MAPS: [MapLayout; 17] = [
     MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
     MapLayout::of::<Key<Ipv6>, NetworkId>("SUBNETS", MAX_SUBNETS),
     MapLayout::of::<Member, u32>("MEMBERS", MAX_MEMBERS),
-    MapLayout::of::<Ipv6, Owner>("OWNERS", MAX_OWNERS),
+    MapLayout::for_containers::<Ipv6, Owner>("OWNERS"),
     MapLayout::of::<u32, Counters>("COUNTERS", 1),
     MapLayout::of::<u32, u32>("TRAFFIC", MAX_PEERS),
     MapLayout::of::<u32, NeighbourTraffic>("NEIGHBOURS", MAX_PEERS),
@@ -200,9 +214,32 @@ pub struct Loaded {
 ///
 /// # Errors
 /// If the kernel rejects the BPF object, or its maps cannot be pinned or opened below `bpf_dir`.
-pub fn load(bpf_dir: &Path, host_nat: HostNat) -> Result<Loaded, LoadError> {
+pub fn load(bpf_dir: &Path, host_nat: HostNat, max_containers: u32) -> Result<Loaded, LoadError> {
+    let entries = max_containers.saturating_mul(ENTRIES_PER_CONTAINER);
+    let earlier = Hash::open(bpf_dir, "MACS").ok();
+    let loaded = load_best_object(bpf_dir, host_nat, entries)?;
+    if let Some(earlier) = earlier.filter(|earlier| loaded.adopted && earlier.capacity() != entries)
+        && let Err(error) = copy_macs(&earlier, bpf_dir)
+    {
+        tracing::warn!(%error, "some MAC addresses are learnt again after the change of --max-containers");
+    }
+    Ok(loaded)
+}
+
+/// Fills a new `MACS` from one of another size, so that no frame is flooded. This host's addresses come first.
+fn copy_macs(earlier: &Hash<MacKey, MacEntry>, bpf_dir: &Path) -> Result<(), MapsError> {
+    let mut macs = Hash::open(bpf_dir, "MACS")?;
+    let mut entries = earlier.entries()?;
+    entries.sort_by_key(|(_, entry)| !is_local(entry));
+    entries
+        .into_iter()
+        .try_for_each(|(mac, entry)| macs.set(mac, Some(entry)))
+}
+
+/// `entries`: size of the maps that grow with the cluster's containers.
+fn load_best_object(bpf_dir: &Path, host_nat: HostNat, entries: u32) -> Result<Loaded, LoadError> {
     if tracing::enabled!(tracing::Level::DEBUG) {
-        match load_object(bpf_dir, &DEBUG_BPF_OBJECT, host_nat) {
+        match load_object(bpf_dir, &DEBUG_BPF_OBJECT, host_nat, entries) {
             Ok(loaded) => return Ok(loaded),
             Err(error) => {
                 let error = format!("{:#}", anyhow::Error::from(error));
@@ -215,17 +252,18 @@ pub fn load(bpf_dir: &Path, host_nat: HostNat) -> Result<Loaded, LoadError> {
             }
         }
     }
-    load_object(bpf_dir, &BPF_OBJECT, host_nat)
+    load_object(bpf_dir, &BPF_OBJECT, host_nat, entries)
 }
 
-fn load_object(bpf_dir: &Path, object: &File, host_nat: HostNat) -> Result<Loaded, LoadError> {
+fn load_object(bpf_dir: &Path, object: &File, host_nat: HostNat, entries: u32) -> Result<Loaded, LoadError> {
     let maps = maps_dir(bpf_dir);
     prepare_dir(bpf_dir, &maps)?;
     prepare_dir(bpf_dir, &links_dir(bpf_dir))?;
-    let adopted = remove_incompatible_pins(&maps)?;
+    let adopted = remove_incompatible_pins(&maps, entries)?;
     let mut loader = EbpfLoader::new();
     for map in &MAPS {
         loader.map_pin_path(map.name, maps.join(map.name));
+        loader.map_max_entries(map.name, map.max_entries.unwrap_or(entries));
     }
     let mut ebpf = load_hooks(loader, bpf_dir, object, host_nat, &Hook::ALL)?;
     let loaded = xdp_program(&mut ebpf)?.load();
@@ -343,24 +381,26 @@ fn prepare_dir(bpf_dir: &Path, dir: &Path) -> Result<(), LoadError> {
     fs::create_dir_all(dir).map_err(|error| failed(dir, error))
 }
 
-/// Removes all pinned maps unless each of them exists and has the expected layout. Returns whether the pinned
-/// maps can be reused.
-fn remove_incompatible_pins(maps: &Path) -> Result<bool, LoadError> {
+/// Removes all pinned maps unless each of them exists and has the expected layout, and else those that must get `entries`
+/// as their new size. Returns whether the other maps can be reused. Programs that still run keep their own maps.
+fn remove_incompatible_pins(maps: &Path, entries: u32) -> Result<bool, LoadError> {
+    let info = |map: &MapLayout| MapData::from_pin(maps.join(map.name)).and_then(|map| map.info());
     let is_compatible = |map: &MapLayout| {
-        let info = MapData::from_pin(maps.join(map.name)).and_then(|map| map.info());
-        info.is_ok_and(|info| {
+        info(map).is_ok_and(|info| {
             info.key_size() as usize == map.key
                 && info.value_size() as usize == map.value
-                && info.max_entries() == map.max_entries
+                && map.max_entries.is_none_or(|size| size == info.max_entries())
         })
     };
-    if MAPS.iter().all(is_compatible) {
-        return Ok(true);
-    }
-    // An incomplete set cannot be trusted. Programs that still run keep their own maps.
-    let pins = MAPS.iter().map(|map| maps.join(map.name));
+    let is_resized = |map: &MapLayout| {
+        map.max_entries.is_none() && info(map).is_ok_and(|info| info.max_entries() != entries)
+    };
+    // An incomplete set cannot be trusted.
+    let is_reused = MAPS.iter().all(is_compatible);
+    let unwanted = MAPS.iter().filter(|map| !is_reused || is_resized(map));
+    let pins = unwanted.map(|map| maps.join(map.name));
     let found: Vec<PathBuf> = pins.filter(|path| path.exists()).collect();
-    if !found.is_empty() {
+    if !is_reused && !found.is_empty() {
         tracing::info!(
             "pinned BPF maps are incomplete, unreadable or have another layout: creating new maps"
         );
@@ -368,7 +408,7 @@ fn remove_incompatible_pins(maps: &Path) -> Result<bool, LoadError> {
     for path in found {
         fs::remove_file(&path).map_err(|error| LoadError::Pins { path, error })?;
     }
-    Ok(false)
+    Ok(is_reused)
 }
 
 /// Raises the limit of locked memory. Only needed before Linux 5.11 (commit 3e0008336ae3 and followers),

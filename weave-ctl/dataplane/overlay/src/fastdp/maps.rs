@@ -8,7 +8,7 @@ use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBu
 use weave_common::multicast::Listener;
 use weave_common::networks::{DEFAULT, Member, NOBODY, NetworkId};
 use weave_common::{
-    Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_MACS, MAX_OWNERS, MAX_PEERS, MAX_SOURCES, MacEntry,
+    Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_PEERS, MAX_SOURCES, MacEntry,
     MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 
@@ -377,12 +377,12 @@ impl Maps {
         let local_ips = self.config()?.local_ips.into_iter().filter(|ip| *ip != [0; 2]);
         Ok([
             usage("LOCAL_IPS", local_ips.count(), MAX_LOCAL_IPS as u32),
-            usage("MACS", self.macs.entries()?.len(), MAX_MACS),
+            usage("MACS", self.macs.entries()?.len(), self.macs.capacity()),
             usage("PEERS", self.peers.entries()?.len(), MAX_PEERS),
             usage("FLOODS", self.floods.entries()?.len(), MAX_PEERS),
             usage("SENDERS", self.senders.entries()?.len(), MAX_PEERS),
             usage("SOURCES", self.sources.entries()?.len(), MAX_SOURCES),
-            usage("OWNERS", self.owners.entries()?.len(), MAX_OWNERS),
+            usage("OWNERS", self.owners.entries()?.len(), self.owners.capacity()),
         ])
     }
 

@@ -38,6 +38,7 @@ pub struct Hash<K: Pod, V: Pod> {
     name: &'static str,
     map: HashMap<MapData, K, V>,
     descriptor: OwnedFd,
+    capacity: u32,
 }
 
 impl<K: Pod, V: Pod> Hash<K, V> {
@@ -50,11 +51,17 @@ impl<K: Pod, V: Pod> Hash<K, V> {
         let descriptor = data.fd().as_fd().try_clone_to_owned();
         Ok(Self {
             name,
+            capacity: data.info().map_err(failed(name))?.max_entries(),
             descriptor: descriptor.map_err(|error| failed(name)(error.into()))?,
             map: Map::from_map_data(data)
                 .and_then(HashMap::try_from)
                 .map_err(failed(name))?,
         })
+    }
+
+    /// Returns the maximum number of entries.
+    pub(crate) fn capacity(&self) -> u32 {
+        self.capacity
     }
 
     /// Returns one entry.

@@ -120,7 +120,7 @@ fn packets_and_bytes_are_counted_by_neighbour() {
     assert_eq!(both(&fixture), [theirs, other]);
 
     // The counters outlive the daemon, and are reset when the neighbour is removed or has a new short ID.
-    let mut datapath = Datapath::load(&fixture.dir.0, XdpPolicy::Off, HostNat::Off).unwrap();
+    let mut datapath = Datapath::load(&fixture.dir.0, XdpPolicy::Off, HostNat::Off, 1024).unwrap();
     let both = |datapath: &Datapath| [THEIR_ID, OTHER_ID].map(|id| datapath.traffic(id as u16).unwrap());
     assert_eq!(both(&datapath), [theirs, other]);
     peers.remove(&OTHER_ID);
