@@ -7,7 +7,8 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::lab::{Container, Host, Lab, Plan};
+use clap::ValueEnum;
+use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::random::Random;
 use weave_tests::soak::sample;
 
@@ -16,16 +17,29 @@ use super::{daemons, machine, paths};
 use crate::released::ensure_release_build_as_root;
 use crate::shell::heading;
 
-/// Time for new connections to come to rest: they start with frequent heartbeats and path MTU discovery.
-const WARM_UP: Duration = Duration::from_secs(20);
+/// Part of the line that a daemon logs when a pair leaves the fast path.
+const FALLBACK: &str = "frames go by sleeve";
+/// Limit of the kernel's ARP table, which all network namespaces share.
+const ARP_LIMIT: &str = "net/ipv4/neigh/default/gc_thresh3";
+/// Without this option, hosts without keys would not run their checks for `doctor --all`.
+const ALLOW_INSPECTION: &str = "--allow-inspection";
+const HEADINGS: &str = "| host keys | hosts | launch, s | highest load | fallbacks | first pings lost \
+    | all idle, % of a core | an idle host sends, B/s: mean / most | daemon, MB | `ls`, s | `doctor --all`, s |\n\
+    |---|---|---|---|---|---|---|---|---|---|---|";
 
 /// Options of the measurement.
 #[derive(clap::Args)]
 pub struct Arguments {
-    /// Number of hosts
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u8).range(2..=250))]
-    hosts: u8,
-    /// Seconds for which the CPU time of the idle daemons is measured
+    /// Sizes of the clusters
+    #[arg(long, default_value = "2,60", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(2..=250))]
+    hosts: Vec<u8>,
+    /// Measure clusters with host keys, without, or both
+    #[arg(long, default_value = "with,without", value_delimiter = ',')]
+    keys: Vec<Keys>,
+    /// Seconds in which new paths come to rest before the idle cluster is measured
+    #[arg(long, default_value_t = 20)]
+    warm_up: u64,
+    /// Seconds for which the idle cluster is measured
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
     rest: u64,
     /// Measure this `weave-ctl`, and build no release
@@ -35,100 +49,188 @@ pub struct Arguments {
     built: bool,
 }
 
-/// Measurements of one cluster.
-struct Costs {
-    launch: Duration,
-    /// Highest load average of one minute during the launch.
-    load: f64,
-    /// Number of first pings that were answered, and of those sent.
-    pings: (usize, usize),
-    /// CPU time of all idle daemons, in percent of a core.
+/// Way in which a cluster is set up.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Keys {
+    /// By init, invite and join
+    With,
+    /// By launch, without encryption
+    Without,
+}
+
+/// Costs of a cluster without traffic.
+struct Idle {
+    /// CPU time of all daemons, their standby processes and their children, in percent of a core.
     cpu: f64,
+    /// Bytes that each host sends in a second, with Ethernet headers.
+    sent: Vec<f64>,
     /// Mean resident memory of a daemon, in MB.
     memory: f64,
 }
 
-/// Measures a cluster of two hosts and the large one, and prints the table.
+/// Measures each cluster, and prints the table.
 pub fn run(arguments: &Arguments) -> Result<()> {
     if !ensure_release_build_as_root(arguments.built || arguments.binary.is_some())? {
         return Ok(());
     }
-    let hosts = arguments.hosts;
-    let pair = measure(arguments, 2, 1)?;
-    let all = measure(arguments, hosts, arguments.rest)?;
+    check_arp_limit(arguments.hosts.iter().copied().max().unwrap_or(0))?;
+    let mut rows = Vec::new();
+    for keys in &arguments.keys {
+        for hosts in &arguments.hosts {
+            let row = measure(arguments, *keys, *hosts)?;
+            // A later cluster may be too large for this machine.
+            println!("{row}");
+            rows.push(row);
+        }
+    }
     heading("Result");
-    println!(
-        "| | |\n|---|---|\n\
-         | launch {hosts} hosts | {:.1} s, load average up to {:.1} |\n\
-         | first pings between random pairs | {} of {} |\n\
-         | {hosts} idle daemons together | {:.1} % of a core |\n\
-         | resident memory of a daemon, in a cluster of 2 / of {hosts} | {:.1} / {:.1} MB |\n\n- {}",
-        all.launch.as_secs_f64(),
-        all.load,
-        all.pings.0,
-        all.pings.1,
-        all.cpu,
-        pair.memory,
-        all.memory,
-        machine()?
+    println!("{HEADINGS}\n{}\n\n- {}", rows.join("\n"), machine()?);
+    Ok(())
+}
+
+fn check_arp_limit(hosts: u8) -> Result<()> {
+    let needed = usize::from(hosts).pow(2);
+    // Only the first network namespace has the file.
+    let Ok(limit) = fs::read_to_string(format!("/proc/sys/{ARP_LIMIT}")) else {
+        return Ok(());
+    };
+    ensure!(
+        limit.trim().parse::<usize>()? >= needed,
+        "the hosts may not fit into the kernel's ARP table: run 'sysctl -w {ARP_LIMIT}={needed}'"
     );
     Ok(())
 }
 
-fn measure(arguments: &Arguments, hosts: u8, rest: u64) -> Result<Costs> {
-    heading(&format!("{hosts} hosts"));
-    let mut plan = paths::for_benchmark(Plan::mesh(hosts));
-    if let Some(binary) = &arguments.binary {
-        // The lab recognises daemons by the name of their process.
-        ensure!(binary.ends_with("weave-ctl"), "the file must be called weave-ctl");
-        plan = plan.binary(
-            binary
-                .canonicalize()
-                .with_context(|| binary.display().to_string())?,
-        );
-    }
-    let lab = plan.build(&format!("bench-cluster{hosts}"))?;
+/// Returns the table's row for one cluster.
+fn measure(arguments: &Arguments, keys: Keys, hosts: u8) -> Result<String> {
+    let has_keys = if keys == Keys::With { "with" } else { "without" };
+    heading(&format!("{hosts} hosts {has_keys} keys"));
+    let lab = plan(arguments, hosts)?.build(&format!("bench-cluster{hosts}"))?;
     let start = Instant::now();
-    let (containers, load) = with_highest_load(|| launch(&lab));
-    let (containers, launch) = (containers?, start.elapsed());
-    let pings = first_pings(&containers)?;
-    println!("{} of {} first pings were answered", pings.0, pings.1);
+    let (containers, load) = with_highest_load(|| launch(&lab, keys));
+    let launch = start.elapsed().as_secs_f64();
+    let containers = containers?;
+    let logs = lab.hosts().iter().map(Host::log);
+    let fallbacks: usize = logs.map(|log| log.matches(FALLBACK).count()).sum();
 
-    let pids = daemons(&lab);
-    ensure!(
-        pids.len() == containers.len(),
-        "{} of {hosts} daemons run",
-        pids.len()
-    );
-    // The measurement needs periods of fixed length.
-    std::thread::sleep(WARM_UP);
-    let (before, start) = (cpu_seconds(&pids)?, Instant::now());
-    std::thread::sleep(Duration::from_secs(rest));
-    let cpu = (cpu_seconds(&pids)? - before) / start.elapsed().as_secs_f64() * 100.0;
-    let memory = pids.iter().map(|pid| Ok(sample(*pid)?.memory));
-    let memory = memory.sum::<Result<f64>>()? / f64::from(hosts);
+    // The measurement needs periods of fixed length. The pings follow it, as their paths would not be idle.
+    std::thread::sleep(Duration::from_secs(arguments.warm_up));
+    let Idle { cpu, sent, memory } = idle(&lab, Duration::from_secs(arguments.rest))?;
+    let mean = sent.iter().sum::<f64>() / f64::from(hosts);
+    let most = sent.into_iter().fold(0.0, f64::max);
+    let (answered, pings) = first_pings(&containers)?;
+    let lost = pings - answered;
+    let ls = query(&lab, &["ls", "--json"])?;
+    let doctor = query(&lab, &["doctor", "--all", "--json"])?;
     lab.remove()?;
-    Ok(Costs {
-        launch,
-        load,
-        pings,
-        cpu,
-        memory,
+    Ok(format!(
+        "| {has_keys} | {hosts} | {launch:.1} | {load:.1} | {fallbacks} | {lost} of {pings} | {cpu:.1} \
+         | {mean:.0} / {most:.0} | {memory:.1} | {ls} | {doctor} |"
+    ))
+}
+
+fn plan(arguments: &Arguments, hosts: u8) -> Result<Plan> {
+    let plan = paths::for_benchmark(Plan::mesh(hosts)).options(Options::new().arg(ALLOW_INSPECTION));
+    let Some(binary) = &arguments.binary else {
+        return Ok(plan);
+    };
+    // The lab recognises daemons by the name of their process.
+    ensure!(binary.ends_with("weave-ctl"), "the file must be called weave-ctl");
+    let path = binary.canonicalize();
+    Ok(plan.binary(path.with_context(|| binary.display().to_string())?))
+}
+
+/// Starts one host after the other, each with the first as its peer, and attaches a container to each.
+fn launch(lab: &Lab, keys: Keys) -> Result<Vec<(Container, Ipv4Addr)>> {
+    let start = Instant::now();
+    let founder = lab.host(1)?;
+    let address = founder.address().to_string();
+    let token = if keys == Keys::With {
+        start_with_keys(founder, &["init"])?;
+        let uses = lab.hosts().len().to_string();
+        let invite = ["invite", "--token-only", "--uses", &uses, "--address", &address];
+        Some(founder.weave(&invite)?.ok()?)
+    } else {
+        founder.launch(&[])?;
+        None
+    };
+    let mut containers = vec![founder.attached("c")?];
+    for host in lab.hosts().iter().skip(1) {
+        match &token {
+            Some(token) => start_with_keys(host, &["join", token.trim()])?,
+            None => host.launch(&[&address])?,
+        }
+        containers.push(host.attached("c")?);
+        if containers.len() % 10 == 0 {
+            println!(
+                "{} hosts after {:.1} s",
+                containers.len(),
+                start.elapsed().as_secs_f64()
+            );
+        }
+    }
+    Ok(containers)
+}
+
+/// Runs `init` or `join` with the options that [`Host::launch`] gives.
+fn start_with_keys(host: &Host, command: &[&str]) -> Result<()> {
+    let name = host.peer_name();
+    let nickname = host.name();
+    let options = ["--no-restart", "--name", &name, "--nickname", &nickname];
+    host.weave(&[command, &options].concat())?.ok().map(drop)
+}
+
+fn idle(lab: &Lab, time: Duration) -> Result<Idle> {
+    let hosts = lab.hosts().len();
+    let daemons = daemons(lab);
+    ensure!(daemons.len() == hosts, "{} of {hosts} daemons run", daemons.len());
+    let mut processes = Vec::from_iter(lab.hosts().iter().flat_map(|host| netns::pids(host.netns())));
+    // A daemon's child may end at any time, and then counts for the daemon.
+    processes.retain(|pid| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with("weave"))
+    });
+    let sent_before = sent_bytes(lab)?;
+    let cpu_before = cpu_seconds(&processes)?;
+    let start = Instant::now();
+    std::thread::sleep(time);
+    let cpu = cpu_seconds(&processes)? - cpu_before;
+    let sent = sent_bytes(lab)?.into_iter().zip(sent_before);
+    let seconds = start.elapsed().as_secs_f64();
+    let memory = daemons.iter().map(|pid| Ok(sample(*pid)?.memory));
+    Ok(Idle {
+        cpu: cpu / seconds * 100.0,
+        sent: sent.map(|(now, before)| (now - before) / seconds).collect(),
+        memory: memory.sum::<Result<f64>>()? / hosts as f64,
     })
 }
 
-/// Launches one host after the other, each with the first as its peer, and attaches a container to each.
-fn launch(lab: &Lab) -> Result<Vec<(Container, Ipv4Addr)>> {
-    let (start, first) = (Instant::now(), lab.host(1)?.address().to_string());
-    let join = |(index, host): (usize, &Host)| {
-        host.launch(&[first.as_str()][..index.min(1)])?;
-        let attached = host.attached("c")?;
-        if (index + 1) % 10 == 0 {
-            println!("{} hosts after {:.1} s", index + 1, start.elapsed().as_secs_f64());
-        }
-        Ok(attached)
-    };
-    lab.hosts().iter().enumerate().map(join).collect()
+/// Returns the bytes that the underlay has received from each host.
+fn sent_bytes(lab: &Lab) -> Result<Vec<f64>> {
+    let devices = netns::run_in(&lab.underlay(), &["cat", "/proc/net/dev"])?.ok()?;
+    let ports = devices.lines().filter(|line| line.trim_start().starts_with('p'));
+    let received = |line: &str| line.split_once(':')?.1.split_whitespace().next()?.parse().ok();
+    ports
+        .map(|line| received(line).with_context(|| format!("no counter in {line:?}")))
+        .collect()
+}
+
+/// Runs a command that asks all hosts on the last one. Returns its time, with the number of hosts that did not answer.
+fn query(lab: &Lab, command: &[&str]) -> Result<String> {
+    let host = lab.host(lab.hosts().len())?;
+    let start = Instant::now();
+    // `doctor` fails if it has findings.
+    let output = host.weave(command)?;
+    let seconds = start.elapsed().as_secs_f64();
+    let answer: serde_json::Value =
+        serde_json::from_str(&output.stdout).with_context(|| output.to_string())?;
+    for finding in answer["findings"].as_array().into_iter().flatten().take(5) {
+        println!("doctor: {}", finding["what"]);
+    }
+    let silent = answer["silent"].as_array().with_context(|| output.to_string())?;
+    Ok(match silent.len() {
+        0 => format!("{seconds:.1}"),
+        silent => format!("{seconds:.1}, {silent} silent"),
+    })
 }
 
 /// Runs `work`, and returns its result with the highest load average that the machine had meanwhile.

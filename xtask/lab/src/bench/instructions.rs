@@ -65,10 +65,11 @@ pub struct Arguments {
     /// Count only these rows [default: all]
     #[arg(long, value_delimiter = ',', value_name = "ROWS")]
     only: Vec<Rows>,
+    /// Measure the `weave-ctl` beside this program, and build no release. Only the rows of sleeve need one
+    #[arg(long, alias = "built")]
+    no_release: bool,
     #[arg(long, hide = true)]
     inside: bool,
-    #[arg(long, hide = true)]
-    built: bool,
 }
 
 pub fn run(arguments: &Arguments) -> Result<()> {
@@ -82,7 +83,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             arguments.only.as_slice()
         };
         return selected.iter().copied().try_for_each(print_rows);
-    } else if !ensure_release_build_as_root(arguments.built)? {
+    } else if !ensure_release_build_as_root(arguments.no_release)? {
         return Ok(());
     }
     setup::need(&[rivals::WG])?;

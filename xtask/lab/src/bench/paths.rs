@@ -11,6 +11,8 @@ use super::measure::{Path, warm_up};
 
 /// UDP port of the kernel's VXLAN tunnel.
 const VXLAN_PORT: &str = "8472";
+/// Its VNI, 0x770000. With ESP, some kernels drop GSO packets of a low one (docs/encryption.md).
+const VNI: &str = "7798784";
 
 /// Creates the path from host to host over the bare underlay.
 pub fn native(name: &'static str, lab: &Lab) -> Result<Path> {
@@ -98,7 +100,7 @@ impl<'a> End<'a> {
         #[rustfmt::skip]
         let steps: [&[&str]; 9] = [
             &["-n", here, "link", "add", "vxbr", "type", "bridge"],
-            &["-n", here, "link", "add", "vx", "type", "vxlan", "id", "77", "local", &local,
+            &["-n", here, "link", "add", "vx", "type", "vxlan", "id", VNI, "local", &local,
               "dev", "eth0", "dstport", VXLAN_PORT, "nolearning"],
             &["-n", here, "link", "add", "vxc", "mtu", "1450", "type", "veth",
               "peer", "name", "eth0", "address", &mac, "mtu", "1450", "netns", there],

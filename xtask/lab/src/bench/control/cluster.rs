@@ -159,7 +159,7 @@ fn bytes_sent(lab: &Lab) -> Result<f64> {
     Ok(sum)
 }
 
-/// Returns the user and system time of all given processes.
+/// Returns the user and system time of all given processes, with that of their ended children.
 pub fn cpu_seconds(pids: &[i32]) -> Result<f64> {
     // SAFETY: sysconf has no memory effects.
     let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) } as f64;
@@ -168,7 +168,7 @@ pub fn cpu_seconds(pids: &[i32]) -> Result<f64> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
         // The process name, in parentheses, may contain any characters.
         let after_name = stat.rsplit(") ").next().unwrap_or_default();
-        let times = after_name.split(' ').skip(11).take(2);
+        let times = after_name.split(' ').skip(11).take(4);
         ticks += times.filter_map(|word| word.parse::<f64>().ok()).sum::<f64>();
     }
     Ok(ticks / per_second)
