@@ -1,4 +1,4 @@
-//! `weave doctor --all`: the findings of all hosts, and the matrix of their paths.
+//! `weave doctor --all`: the findings of all hosts, and the matrix or a summary of their paths.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,7 @@ use serde_json::json;
 use weave_doctor::Severity;
 use weave_doctor::text::HEADINGS;
 use weave_inspect::causes::Cause;
+use weave_inspect::merge::some_of;
 use weave_inspect::messages::{ClusterView, PathKind, Silence, Wanted};
 
 use super::{print_json, query_cluster, wrapped};
@@ -24,6 +25,10 @@ const SIGNS: [(PathKind, char); 7] = [
 ];
 /// Maximum length of a host's name in the matrix, in characters.
 const NAME: usize = 24;
+/// Largest number of hosts that the matrix shows.
+const MAX_MATRIX: usize = 32;
+/// Number of findings of one kind that are described. The others are counted.
+const MAX_OF_A_KIND: usize = 3;
 
 /// Exits with 1 if any host has a problem or a warning, and else with 2 if one has not said all.
 pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
@@ -44,10 +49,14 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
         let paths = BTreeMap::from_iter(view.hosts.iter().map(|host| (&host.name, row(host))));
         print_json(&json!({"findings": causes, "paths": paths, "silent": view.silent, "gaps": gaps}))?;
     } else {
-        let mut text = matrix(&view);
+        let mut text = if view.names().count() <= MAX_MATRIX {
+            matrix(&view)
+        } else {
+            summary(&view)
+        };
         for (severity, heading) in HEADINGS {
             let group = causes.iter().filter(|cause| cause.finding.severity() == severity);
-            let group = String::from_iter(group.map(describe));
+            let group = describe_all(group);
             if !group.is_empty() {
                 text += &format!(
                     "\n{}{group}",
@@ -75,18 +84,64 @@ pub(crate) async fn doctor_all(format: Format, env: &Env) -> Outcome {
     }
 }
 
+/// Describes the first findings of each kind.
+fn describe_all<'a>(causes: impl Iterator<Item = &'a Cause>) -> String {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    let mut text = String::new();
+    for cause in causes {
+        let count = counts.entry(&cause.finding.id).or_default();
+        *count += 1;
+        if *count <= MAX_OF_A_KIND {
+            text += &describe(cause);
+        }
+    }
+    for (id, count) in counts.into_iter().filter(|(_, count)| *count > MAX_OF_A_KIND) {
+        text += &format!("  {id}: {} more, which --json lists\n", count - MAX_OF_A_KIND);
+    }
+    text
+}
+
 fn describe(cause: &Cause) -> String {
     let finding = &cause.finding;
     let mut text = wrapped("  ", &format!("{}: {}", finding.id, finding.what));
-    text += &wrapped("     on: ", &cause.hosts.join(", "));
+    text += &wrapped("     on: ", &some_of(&cause.hosts));
     if !finding.why.is_empty() {
         text += &wrapped("    why: ", &finding.why);
     }
     for (id, hosts) in &cause.effects {
-        let hosts = Vec::from_iter(hosts.iter().map(String::as_str)).join(", ");
-        text += &wrapped("    causes ", &format!("{id} on {hosts}"));
+        text += &wrapped("    causes ", &format!("{id} on {}", some_of(hosts)));
     }
     text.extend(finding.run.iter().map(|step| wrapped("    run: ", step)));
+    text
+}
+
+/// Returns the number of paths of each kind, with the first of those that are relayed or down.
+fn summary(view: &ClusterView) -> String {
+    let links = view.hosts.iter().flat_map(|host| {
+        let peers = host.links.keys();
+        peers.map(move |peer| (view.path(host, peer), host, peer))
+    });
+    let links = Vec::from_iter(links);
+    let mut text = "PATHS in use, counted at both ends\n".to_owned();
+    for (kind, name) in [
+        (PathKind::Bypass, "fast path, bypass"),
+        (PathKind::Stack, "fast path, via the stack"),
+        (PathKind::Sleeve, "sleeve"),
+        (PathKind::Relayed, "relayed"),
+        (PathKind::Down, "down"),
+    ] {
+        let paths = links.iter().filter(|(path, ..)| *path == kind);
+        let count = paths.clone().count();
+        if count == 0 {
+            continue;
+        }
+        let mut line = format!("{count} {name}");
+        if matches!(kind, PathKind::Relayed | PathKind::Down) {
+            let pairs = paths.map(|(_, host, peer)| format!("{} to {}", host.name, view.name_of(peer)));
+            line += &format!(": {}", some_of(pairs));
+        }
+        text += &wrapped("  ", &line);
+    }
     text
 }
 
@@ -114,4 +169,53 @@ fn matrix(view: &ClusterView) -> String {
         text.push('\n');
     }
     text + "  B fast path, bypass   K fast path, via the stack\n  s sleeve   r relayed   - idle   X down   ? no answer\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_inspect::messages::{Finding, Host, Link};
+
+    use super::*;
+
+    #[test]
+    fn the_text_for_a_thousand_hosts_is_short() {
+        let host = |number: usize| {
+            let link = |step, path| {
+                let link = Link {
+                    path,
+                    ..Link::default()
+                };
+                (((number + step) % 1000).to_string(), link)
+            };
+            let finding = |id: &str, what| Finding {
+                id: id.to_owned(),
+                what,
+                ..Finding::default()
+            };
+            Host {
+                name: format!("h{number}"),
+                peer: number.to_string(),
+                links: [link(1, PathKind::Bypass), link(2, PathKind::Down)].into(),
+                findings: vec![
+                    finding("own", number.to_string()),
+                    finding("shared", String::new()),
+                ],
+                ..Host::default()
+            }
+        };
+        let view = ClusterView {
+            hosts: (0..1000).map(host).collect(),
+            ..ClusterView::default()
+        };
+        let text = summary(&view) + &describe_all(view.causes().iter());
+        assert!(text.lines().count() < 20, "{text}");
+        for part in [
+            "1000 fast path, bypass",
+            "1000 down: h0 to h2",
+            "own: 997 more",
+            "h9 and 990 more",
+        ] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+    }
 }

@@ -112,7 +112,8 @@ impl Fixture {
             "/sys/fs/bpf/weave-test-{}-{test}",
             std::process::id()
         )));
-        let loaded = loader::load(&dir.0, loader::HostNat::Off, 1024).unwrap_or_else(|error| panic!("{error}"));
+        let loaded =
+            loader::load(&dir.0, loader::HostNat::Off, 1024).unwrap_or_else(|error| panic!("{error}"));
         let mut maps = Maps::open(&dir.0).unwrap();
         let mut config = Config {
             flags: Config::ENABLED | Config::XDP_RELAY,

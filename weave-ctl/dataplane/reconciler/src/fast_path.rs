@@ -175,7 +175,12 @@ fn load_programs(config: &Config) -> Result<Datapath> {
     } else {
         HostNat::Off
     };
-    let mut datapath = Datapath::load(&config.paths.bpf_dir, config.xdp, host_nat, config.options.max_containers)?;
+    let mut datapath = Datapath::load(
+        &config.paths.bpf_dir,
+        config.xdp,
+        host_nat,
+        config.options.max_containers,
+    )?;
     datapath.log_frames()?;
     Ok(datapath)
 }

@@ -36,14 +36,26 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         for map in fast.maps.iter().filter(|map| map.name != "OWNERS") {
             let what = format!("the entries of the BPF map {}", map.name);
             let why = "the fast path does not know further ones";
-            limit(&what, map.entries as usize, map.most as usize, why, &remedy_for(map));
+            limit(
+                &what,
+                map.entries as usize,
+                map.most as usize,
+                why,
+                &remedy_for(map),
+            );
         }
     }
     let mut maps = report.fast_datapath.iter().flat_map(|fast| &fast.maps);
     if !maps.any(|map| map.name == "MACS") {
         let why = "packets to further ones go to all hosts";
         let remedy = "find the container that generates them: weave report";
-        limit("the MAC addresses", report.router.macs.len(), MAX_MACS as usize, why, remedy);
+        limit(
+            "the MAC addresses",
+            report.router.macs.len(),
+            MAX_MACS as usize,
+            why,
+            remedy,
+        );
     }
     let mut names = BTreeMap::<_, usize>::new();
     for entry in report.dns.iter().flat_map(|dns| &dns.entries) {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::Serialize;
 use weave_doctor::{Code, subjects_overlap};
 
+use crate::merge::some_of;
 use crate::messages::{ClusterView, Finding, Host};
 
 /// Longest chain of causes that is followed. Other hosts supply the links, which might form a cycle.
@@ -114,7 +115,7 @@ impl ClusterView {
         }
         let groups = domains
             .iter()
-            .map(|(domain, hosts)| format!("{domain} on {}", hosts.join(", ")));
+            .map(|(domain, hosts)| format!("{domain} on {}", some_of(hosts)));
         let groups = Vec::from_iter(groups).join("; ");
         let finding = Finding {
             id: Code::DnsDomainDiffers.to_string(),

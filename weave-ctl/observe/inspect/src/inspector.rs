@@ -1,6 +1,7 @@
 //! Asks all hosts, and answers their questions (control.md 9.1).
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use futures_util::future::{BoxFuture, join_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_api_types::Report;
@@ -31,6 +32,10 @@ use crate::{Attachment, describe, probe};
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// The same if that host runs a probe or `weave doctor`.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of hosts that are asked at once, so that their answers fit into the queues on the way.
+const WINDOW: usize = 48;
+/// Time after which a host that has not answered leaves its place in the window to the next.
+const WINDOW_TIME: Duration = Duration::from_millis(200);
 /// Maximum number of other hosts' questions that are answered at once.
 const MAX_ANSWERING: usize = 8;
 /// Maximum length of a text from another host, in characters.
@@ -158,8 +163,10 @@ impl Inspector {
         let request = Request::ClusterQuery(wanted);
         let deadline = if wanted.doctor { SLOW_TIMEOUT } else { TIMEOUT };
         let reachable = silent.iter().filter(|host| host.why == Silence::NoAnswer);
+        let window = Semaphore::new(WINDOW);
         let asked = reachable.map(async |other| {
-            let host: Host = self.ask(other.peer.parse().ok()?, &request, deadline).await?;
+            let answer = self.ask(other.peer.parse().ok()?, &request, deadline);
+            let host: Host = in_window(&window, answer).await?;
             let peer = other.peer.clone();
             let name = other.name.clone();
             Some(Host { peer, name, ..host })
@@ -348,6 +355,18 @@ impl Inspector {
             serde_json::from_slice(&output.stdout).context("its 'weave doctor' has failed")?;
         let findings = printed.get_mut("findings").map(Value::take);
         Ok(serde_json::from_value(findings.unwrap_or_default())?)
+    }
+}
+
+/// Begins `work` once the window has room, and stays in the window for at most [`WINDOW_TIME`].
+async fn in_window<T>(window: &Semaphore, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    let place = window.acquire().await;
+    let early = timeout(WINDOW_TIME, &mut work).await;
+    drop(place);
+    match early {
+        Ok(result) => result,
+        Err(_) => work.await,
     }
 }
 

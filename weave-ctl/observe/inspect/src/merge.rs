@@ -57,6 +57,17 @@ pub fn summed(
     sums
 }
 
+/// Joins the first ten names, and counts the others.
+pub fn some_of(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    const SHOWN: usize = 10;
+    let mut names = names.into_iter();
+    let shown = Vec::from_iter(names.by_ref().take(SHOWN).map(|name| name.as_ref().to_owned()));
+    match names.count() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
 /// Step of a route: the host that sends, the peer name of the next, and the path between them if there is one.
 pub type Hop<'a> = (&'a Host, &'a str, Option<&'a Link>);
 
@@ -172,7 +183,7 @@ impl ClusterView {
                 hosts.entry(gap.clone()).or_default().push(&host.name);
             }
         }
-        let sentence = |(why, names): (String, Vec<&str>)| format!("{}: {why}", names.join(", "));
+        let sentence = |(why, names): (String, Vec<&str>)| format!("{}: {why}", some_of(names));
         hosts.into_iter().map(sentence).collect()
     }
 

@@ -98,7 +98,12 @@ impl Datapath {
     ///
     /// # Errors
     /// If the kernel rejects the BPF object, or its maps cannot be pinned or opened below `bpf_dir`.
-    pub fn load(bpf_dir: &Path, wanted: xdp::XdpPolicy, host_nat: HostNat, max_containers: u32) -> Result<Self, DatapathError> {
+    pub fn load(
+        bpf_dir: &Path,
+        wanted: xdp::XdpPolicy,
+        host_nat: HostNat,
+        max_containers: u32,
+    ) -> Result<Self, DatapathError> {
         let loaded = loader::load(bpf_dir, host_nat, max_containers)?;
         let maps = Maps::open(bpf_dir)?;
         // The TAP of an earlier daemon was removed with that daemon.

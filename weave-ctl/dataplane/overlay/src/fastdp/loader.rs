@@ -13,8 +13,8 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::networks::{MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
-    Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_PEERS,
-    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
+    Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_PEERS, MAX_SOURCES, MacEntry,
+    MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 use weave_embedded::{BPF_OBJECT, DEBUG_BPF_OBJECT, File};
 

@@ -8,8 +8,8 @@ use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBu
 use weave_common::multicast::Listener;
 use weave_common::networks::{DEFAULT, Member, NOBODY, NetworkId};
 use weave_common::{
-    Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_PEERS, MAX_SOURCES, MacEntry,
-    MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
+    Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_PEERS, MAX_SOURCES, MacEntry, MacKey,
+    NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 
 use super::loader::pin_path;

@@ -36,7 +36,11 @@ fn maps_get_another_size_without_losing_their_entries() {
     let known = maps.macs().unwrap().len();
     let peers = maps.peers().unwrap();
     for (containers, entries) in [(30_000, known), (16, 32)] {
-        assert!(loader::load(dir, loader::HostNat::Off, containers).unwrap().adopted);
+        assert!(
+            loader::load(dir, loader::HostNat::Off, containers)
+                .unwrap()
+                .adopted
+        );
         let maps = Maps::open(dir).unwrap();
         let usage = maps.usage().unwrap();
         let resized = usage.iter().filter(|map| map.capacity == 2 * containers);
