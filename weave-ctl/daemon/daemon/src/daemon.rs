@@ -84,8 +84,8 @@ impl Daemon {
     ) -> anyhow::Result<ExitReason> {
         let mut stop = std::pin::pin!(stop);
         let mut timer = std::pin::pin!(tokio::time::sleep_until(self.started.into()));
-        let mut heartbeat = tokio::time::interval(watchdog::INTERVAL);
-        heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut heartbeat = tokio::time::interval_at(self.started.into(), watchdog::INTERVAL);
+        heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         loop {
             self.finish_turn();
             if let Some(reason) = self.exit

@@ -51,6 +51,7 @@ pub mod service;
 pub mod steering;
 #[cfg(test)]
 mod testing;
+pub mod ticks;
 pub mod time_limit;
 pub mod underlay;
 pub mod watch;

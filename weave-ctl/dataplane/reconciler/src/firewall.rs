@@ -159,7 +159,7 @@ async fn wait_for_change(subscription: Option<&Subscription>, host: &Shared, ret
         return true;
     };
     loop {
-        match tokio::time::timeout(INTERVAL, subscription.wait()).await {
+        match tokio::time::timeout_at(weave_linux::ticks::next(INTERVAL), subscription.wait()).await {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => {
                 tracing::debug!(%error, "the subscription to firewall changes has failed");

@@ -95,8 +95,8 @@ pub(crate) async fn run(host: Arc<Shared>) {
     let mut firewall = host.firewall.changes();
     let mut commands = kernel.commands.1.lock().await;
     let mut is_enabled = false;
-    let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
-    samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut samples = tokio::time::interval_at(weave_linux::ticks::origin().into(), SAMPLE_INTERVAL);
+    samples.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     loop {
         let fault = tokio::select! {
             Some(command) = commands.recv() => {

@@ -39,7 +39,7 @@ use crate::{PortHold, Repairs};
 
 /// Maximum number of changes that are handled before the next command.
 const MAX_CHANGES: usize = 64;
-/// Interval at which the BPF maps are compared with their expected content.
+/// Interval at which the multicast filters are confirmed, and the BPF maps may be compared with their expected content.
 const CHECK_MAPS: Duration = Duration::from_secs(1);
 /// Interval at which the BPF clock advances (MAC addresses age by it), and drops and ESP tunnels are checked.
 const CLOCK_STEP: Duration = Duration::from_secs(5);

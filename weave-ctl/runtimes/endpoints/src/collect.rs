@@ -58,8 +58,13 @@ impl Endpoints {
                 tracing::info!(%error, "cannot check for containers that ended without being detached");
             }
             missing.earlier = std::mem::take(&mut missing.current);
-            let _ = tokio::time::timeout(INTERVAL, self.0.port_vanished.notified()).await;
-            tokio::time::sleep(DELAY).await;
+            let vanished = self.0.port_vanished.notified();
+            if tokio::time::timeout_at(weave_linux::ticks::next(INTERVAL), vanished)
+                .await
+                .is_ok()
+            {
+                tokio::time::sleep(DELAY).await;
+            }
         }
     }
 

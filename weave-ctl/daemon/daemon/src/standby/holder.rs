@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use nix::sys::stat::fstat;
@@ -23,7 +23,7 @@ use weave_types::paths::Paths;
 
 use super::descriptor_store;
 use super::host_dns::{Record, keeps_dns_port};
-use super::schedule::{Daemon, Duty};
+use super::schedule::{Daemon, Duty, LATE_HEARTBEAT};
 
 /// Maximum number of waiting connections that are closed in one step, so that a flood doesn't delay other duties.
 const MAX_REFUSED: usize = 256;
@@ -54,6 +54,7 @@ pub(super) struct Holder {
     pub(super) data_dir: PathBuf,
     run_dir: PathBuf,
     sockets: BTreeMap<Key, Held>,
+    pub(super) last_heartbeat: Instant,
 }
 
 impl Holder {
@@ -63,6 +64,7 @@ impl Holder {
             data_dir: paths.data_dir.clone(),
             run_dir: paths.run_dir.clone(),
             sockets: BTreeMap::new(),
+            last_heartbeat: Instant::now(),
         }
     }
 
@@ -132,9 +134,16 @@ impl Holder {
     }
 
     pub(super) fn heartbeat(&mut self) {
+        self.last_heartbeat = Instant::now();
         for held in self.sockets.values_mut() {
             held.heartbeat();
         }
+    }
+
+    /// Returns whether a daemon serves all sockets, and its heartbeats come on time.
+    pub(super) fn is_idle(&self) -> bool {
+        let is_served = |held: &Held| held.is_served && held.unserved < LATE_HEARTBEAT;
+        self.daemon.is_connected() && self.sockets.values().all(is_served)
     }
 
     /// Handles the end of the daemon's connection.

@@ -4,12 +4,13 @@
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use socket2::{SockRef, Socket};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Notify;
 use tracing::level_filters::LevelFilter;
 use weave_docker::service::standby as docker;
 use weave_types::paths::Paths;
@@ -21,6 +22,8 @@ use super::spare::{self, Spare};
 use super::{STANDBY, descriptor_store, host_dns};
 
 const TICK: Duration = Duration::from_millis(500);
+/// The same while the daemon does all the work. After a heartbeat that is not yet late, it delays no failover.
+const IDLE_TICK: Duration = Duration::from_secs(2);
 /// Interval between checks for containers that use the host's DNS port while the daemon is stopped.
 const DNS_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of checks in a row without such a container after which the port is freed. A container may just be restarting.
@@ -32,6 +35,8 @@ struct Standby {
     is_service: bool,
     holder: Mutex<Holder>,
     spare: Mutex<Option<Spare>>,
+    /// Signals that the daemon may have left sockets to this process.
+    is_needed: Notify,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -68,6 +73,7 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
     let standby = Arc::new(Standby {
         holder: Mutex::new(holder),
         spare: Mutex::default(),
+        is_needed: Notify::new(),
         is_service: weave_docker::service::is_awaited(),
         paths,
     });
@@ -93,7 +99,7 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
         // Without its socket file no daemon can find this process, which would then block that daemon's ports.
         while FileId::of(&address) == own_file {
             tokio::select! {
-                () = tokio::time::sleep(TICK) => standby.tick(),
+                elapsed = standby.pause() => standby.tick(elapsed),
                 _ = terminated.recv() => standby.exit(&mut lock(&standby.holder)),
             }
         }
@@ -123,10 +129,22 @@ fn initial_sockets(paths: &Paths, plugin_dir: &Path) -> io::Result<Holder> {
 }
 
 impl Standby {
-    fn tick(&self) {
+    /// Waits for the next tick, and returns the time that has passed without a heartbeat.
+    async fn pause(&self) -> Duration {
+        if !lock(&self.holder).is_idle() {
+            tokio::time::sleep(TICK).await;
+            return TICK;
+        }
+        let start = Instant::now();
+        let _ = tokio::time::timeout(IDLE_TICK, self.is_needed.notified()).await;
+        let silent_since = start.max(lock(&self.holder).last_heartbeat);
+        silent_since.elapsed().min(IDLE_TICK)
+    }
+
+    fn tick(&self, elapsed: Duration) {
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Watchdog]);
         let mut holder = lock(&self.holder);
-        holder.advance(TICK);
+        holder.advance(elapsed);
         self.exit_if_finished(&mut holder);
         self.update_spare(holder.daemon);
     }
@@ -204,6 +222,7 @@ impl Standby {
             });
             self.exit_if_finished(&mut holder);
             self.update_spare(holder.daemon);
+            self.is_needed.notify_one();
         }
     }
 
@@ -228,8 +247,12 @@ impl Standby {
                     holder.hold(key.clone(), socket, Creator::Weave);
                 }
                 holder.set_served(&key, is_served);
+                self.is_needed.notify_one();
             }
-            Request::Release(key) => lock(&self.holder).release(&key),
+            Request::Release(key) => {
+                lock(&self.holder).release(&key);
+                self.is_needed.notify_one();
+            }
             Request::Heartbeat => lock(&self.holder).heartbeat(),
             Request::ExpectRestart(expected) => *expects_restart = expected,
             Request::Sync => channel.send(&Reply::Synced, None)?,
@@ -253,12 +276,13 @@ impl Standby {
 
 #[cfg(test)]
 mod tests {
-    use super::TICK;
+    use super::{IDLE_TICK, TICK};
 
     #[test]
     fn systemd_replaces_the_process_after_ten_missed_heartbeats() {
         let unit = include_str!("../../../../../contrib/systemd/weave-standby.service");
         let setting = format!("WatchdogSec={}", (TICK * 10).as_secs());
         assert!(unit.lines().any(|line| line == setting));
+        assert!(2 * IDLE_TICK < TICK * 10);
     }
 }

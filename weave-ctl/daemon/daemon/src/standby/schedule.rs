@@ -14,6 +14,8 @@ use weave_sockets::{DnsPart, Key};
 const DOCKER_DELAY: Duration = Duration::from_secs(4);
 /// Failover delay for a container's DNS queries. Resolvers repeat a query after 5 s.
 const DNS_DELAY: Duration = Duration::from_secs(3);
+/// Age from which a heartbeat is overdue, so that a failover may follow.
+pub(super) const LATE_HEARTBEAT: Duration = Duration::from_millis(1250);
 /// Time that the watchdog needs to replace a hung daemon.
 const RECOVERY_TIME: Duration = Duration::from_secs(25);
 /// Delay before other clients are refused.

@@ -684,12 +684,15 @@ impl Datapath {
         Ok(())
     }
 
-    /// Repairs entries of the maps that another process has changed. The statistics are in
+    /// Repairs entries of the maps that another process has changed, if a check is due. The statistics are in
     /// [`Datapath::repairs`].
     ///
     /// # Errors
     /// If one of the BPF maps involved cannot be read or updated.
     pub fn repair(&mut self, now: Now) -> Result<(), DatapathError> {
+        if !self.repairs.take_check(now) {
+            return Ok(());
+        }
         for (map, entries) in self.maps.repair()? {
             self.repairs.record(now, map, entries);
         }

@@ -1,16 +1,24 @@
-//! Statistics of repaired BPF maps, for the log, the status and the metrics. No I/O.
+//! Statistics of repaired BPF maps, for the log, the status and the metrics, and the time of their next check. No I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use weave_types::Now;
+use weave_types::{Now, next_multiple};
 
 /// Minimum interval between two log lines about one map.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Interval at which the maps are read back. That takes most of an idle daemon's time in the kernel.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Time after a repair in which the maps are read back at each opportunity, as the other process may go on.
+const ALERT_TIME: Duration = Duration::from_secs(600);
+
 /// Repairs by map, including maps that never needed one.
 #[derive(Debug, Default)]
-pub struct Repairs(BTreeMap<&'static str, Repaired>);
+pub struct Repairs {
+    by_map: BTreeMap<&'static str, Repaired>,
+    next_check: Now,
+}
 
 /// Repairs of one map.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -26,9 +34,19 @@ pub struct Repaired {
 }
 
 impl Repairs {
+    /// Returns whether the maps have to be read back now, and if so, schedules the next time.
+    pub(crate) fn take_check(&mut self, now: Now) -> bool {
+        let is_recent = |map: &Repaired| map.times > 0 && now < map.last + ALERT_TIME;
+        if now < self.next_check && !self.by_map.values().any(is_recent) {
+            return false;
+        }
+        self.next_check = next_multiple(now, CHECK_INTERVAL);
+        true
+    }
+
     /// Records that `entries` entries of a map were repaired.
     pub(crate) fn record(&mut self, now: Now, map: &'static str, entries: usize) {
-        let repaired = self.0.entry(map).or_default();
+        let repaired = self.by_map.entry(map).or_default();
         if entries == 0 {
             return;
         }
@@ -46,6 +64,6 @@ impl Repairs {
 
     /// Iterates over the repairs by map.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, Repaired)> {
-        self.0.iter().map(|(map, repaired)| (*map, *repaired))
+        self.by_map.iter().map(|(map, repaired)| (*map, *repaired))
     }
 }

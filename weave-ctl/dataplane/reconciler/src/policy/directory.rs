@@ -16,6 +16,8 @@ use weave_policy::yaml;
 
 /// Interval at which the directory is listed. Notifications would miss links, mounts, and a directory that appears later.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while the directory does not exist.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which a changed directory must stay as it is, so that no half-written file is read.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 const EXTENSIONS: [&str; 3] = [".yaml", ".yml", ".json"];
@@ -37,7 +39,14 @@ pub(crate) async fn watch(dir: PathBuf, node: NodeHandle) {
             published = Some(listing);
             node.tell(Input::Policy(PolicyInput::Directory(contents))).await;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        // Most hosts have no such directory.
+        let is_missing = matches!(published, Some(Err((io::ErrorKind::NotFound, _))));
+        weave_linux::ticks::wait(if is_missing {
+            SEARCH_INTERVAL
+        } else {
+            POLL_INTERVAL
+        })
+        .await;
     }
 }
 

@@ -195,7 +195,7 @@ pub(super) async fn start(
 async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
     let mut restarter = Restarter::default();
     loop {
-        tokio::time::sleep(BACKLOG_INTERVAL).await;
+        weave_linux::ticks::wait(BACKLOG_INTERVAL).await;
         plugin.catch_up().await;
         if has_refused && !plugin.docker.is_empty() {
             has_refused = !restarter.run(&plugin.docker).await.unwrap_or(false);
