@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use aya::maps::MapData;
 use aya::maps::lpm_trie::Key;
-use aya::programs::{ProgramError, SchedClassifier, Xdp};
+use aya::programs::{Program, ProgramError, SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
@@ -315,10 +315,24 @@ fn load_hooks(
             LoadError::Load(Box::new(error))
         }
     })?;
+    load_in_parallel(&mut ebpf, hooks);
     for hook in hooks {
         program(&mut ebpf, *hook)?;
     }
     Ok(ebpf)
+}
+
+/// Loads programs on a thread each, as the verifier takes most of a launch. [`program`] repeats what fails, and reports it.
+fn load_in_parallel(ebpf: &mut Ebpf, hooks: &[Hook]) {
+    std::thread::scope(|scope| {
+        for (name, program) in ebpf.programs_mut() {
+            if let Program::SchedClassifier(program) = program
+                && hooks.iter().any(|hook| hook.program() == name)
+            {
+                let _ = std::thread::Builder::new().spawn_scoped(scope, move || drop(program.load()));
+            }
+        }
+    });
 }
 
 fn program_error(name: &'static str, error: ProgramError) -> LoadError {
