@@ -6,8 +6,8 @@ use aya_ebpf::programs::TcContext;
 use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::networks::{MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
-    Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_PEERS,
-    MAX_SOURCES, MacEntry, MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
+    Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_PEERS, MAX_SOURCES, MacEntry, MacKey,
+    NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 
 use crate::packet::Size;

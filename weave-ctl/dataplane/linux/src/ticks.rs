@@ -17,7 +17,8 @@ pub fn origin() -> Instant {
 /// Returns the next multiple of `interval`, which is at most that far away.
 #[must_use]
 pub fn next(interval: Duration) -> tokio::time::Instant {
-    (origin() + next_multiple(origin().elapsed(), interval)).into()
+    let origin = tokio::time::Instant::from_std(origin());
+    origin + next_multiple(origin.elapsed(), interval)
 }
 
 /// Waits until [`next`].

@@ -68,3 +68,11 @@ pub struct Host {
     /// Time since it was reachable: 0 while it is, `None` if that is unknown.
     pub last_seen_seconds: Option<u64>,
 }
+
+impl Host {
+    /// Returns whether the host is no longer a member.
+    #[must_use]
+    pub fn is_excluded(&self) -> bool {
+        ["revoked", "void"].contains(&self.role.as_str())
+    }
+}

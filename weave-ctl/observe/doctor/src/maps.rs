@@ -27,7 +27,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let what = format!(
         "another program keeps changing weave's BPF maps: repaired {times} times, last {last} ago: {maps}"
     );
-    let finding = Finding::warning(Code::MapsChanged, what).why("traffic may be lost until an entry is repaired, which takes up to a second")
+    let finding = Finding::warning(Code::MapsChanged, what).why("traffic may be lost until an entry is repaired, which takes up to five seconds")
     .run(
         "find the program that writes to /sys/fs/bpf/weave: another weave daemon, a script that runs bpftool, a clean-up job",
     );

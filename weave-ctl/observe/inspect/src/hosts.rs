@@ -81,7 +81,7 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
             down_seconds: host.last_seen_seconds.filter(|seconds| *seconds > 0),
             ..Row::default()
         };
-        if ["revoked", "void"].contains(&host.role.as_str()) {
+        if host.is_excluded() {
             // The same machine may have joined again with a new key.
             known.retain(|peer, other| *peer != host.name || other.role.is_some());
             row.path = Path::Excluded;
