@@ -300,7 +300,7 @@ async fn run_once(
     }
     initial.save(store, &options.paths.run_dir)?;
 
-    let started = weave_linux::ticks::origin();
+    let started = weave_linux::ticks::start();
     let docker_status = docker.status();
     let has_rules = host.policy().is_enabled().await;
     let secrets = (passwords.clone(), host_key);
