@@ -375,3 +375,11 @@ fn a_partial_checksum_is_completed() {
         assert_valid(&frames[0], 18);
     }
 }
+
+#[test]
+fn the_kernel_gets_two_bytes_behind_a_tag_and_the_ethertype() {
+    for length in 14..=17 {
+        let written = coalesce(&[vec![7; length]], Some(1));
+        assert_eq!(written[0].1.len(), 4 + length.max(16));
+    }
+}
