@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn the_text_for_a_thousand_hosts_is_short() {
         let host = |number: usize| {
-            let link = |step, path| {
+            let link = |step: usize, path| {
                 let link = Link {
                     path,
                     ..Link::default()

@@ -84,7 +84,7 @@ pub struct PolicyChannel {
     receipts: Receipts,
     /// Hosts that are yet to be asked to confirm this host's containers.
     to_ask: BTreeSet<PeerName>,
-    /// Latest question of each host, without the records that have receipts.
+    /// Latest question of each host, until all of its records have arrived.
     questions: BTreeMap<PeerName, Versions>,
     /// Confirmations that deliveries wait for.
     confirmed: BTreeMap<PeerName, Confirmation>,
@@ -221,16 +221,13 @@ impl PolicyChannel {
     pub fn take_receipts(&mut self) -> Receipts {
         let mut receipts = std::mem::take(&mut self.receipts);
         let entries = &self.records.entries;
-        self.questions.retain(|host, asked| {
-            let has_arrived = |key: &u64, version: &mut u64| {
-                let held = entries.get(key).map(|entry| entry.version.number);
-                is_at_least(held, *version)
-            };
-            for (key, version) in asked.extract_if(.., has_arrived) {
-                receipts.0.entry(*host).or_default().insert(key, version);
-            }
-            !asked.is_empty()
-        });
+        let has_arrived = |(key, version): (&u64, &u64)| {
+            is_at_least(entries.get(key).map(|entry| entry.version.number), *version)
+        };
+        let is_complete = |_: &PeerName, asked: &mut Versions| asked.iter().all(has_arrived);
+        for (host, asked) in self.questions.extract_if(.., is_complete) {
+            receipts.0.entry(host).or_default().extend(asked);
+        }
         receipts
     }
 }

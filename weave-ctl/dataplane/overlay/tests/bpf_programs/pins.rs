@@ -24,7 +24,7 @@ fn pinned_maps_with_another_layout_are_not_reused() {
 fn maps_get_another_size_without_losing_their_entries() {
     let fixture = Fixture::new("resize");
     let dir = &fixture.dir.0;
-    let key = |number: u8| weave_common::MacKey::new([2, 0, 0, 0, 9, number]);
+    let key = |number: u8| MacKey::new([2, 0, 0, 0, 9, number]);
     let mut maps = Maps::open(dir).unwrap();
     for number in 0..100 {
         let entry = MacEntry {
