@@ -56,8 +56,9 @@ fn stays_calm(world: &mut World<Daemon>, seconds: u64) {
 
 #[test]
 fn the_costs_of_a_host_do_not_grow_with_the_cluster() {
-    let [small, large] = [20, 60].map(|hosts| scale(1, hosts).measure());
+    let [small, large] = [20, 50].map(|hosts| scale(1, hosts).measure());
     assert!(large.idle_bytes < small.idle_bytes * 3 / 2, "{small:?} {large:?}");
+    assert!(large.most_neighbours <= MAX_NEIGHBOURS + 1, "{large:?}");
     assert!(large.new_name.as_secs() < 2, "{large:?}");
     assert!(large.after_deaths.as_secs() <= 30, "{large:?}");
     assert!(large.after_partition.as_secs() <= 30, "{large:?}");

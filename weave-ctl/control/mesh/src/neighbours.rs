@@ -13,8 +13,10 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use weave_types::Now;
 use weave_types::name::PeerName;
 
+use super::connection_table::Connection;
 use super::core::{Mesh, Output};
 use super::peers::MAX_PEERS;
+use super::pruning::SETTLED_AFTER;
 use super::summary::PeerSummary;
 use super::udp::TOPOLOGY_ADDRESS;
 
@@ -152,7 +154,13 @@ impl Mesh {
     /// Chooses peers to dial if a partial mesh has too few neighbours.
     pub(super) fn choose_neighbours(&mut self, now: Now) {
         let count = self.connections.len();
-        let lacking = MIN_NEIGHBOURS.saturating_sub(count).min(self.targets.room(count));
+        // Many hosts join through the same one, which can release only those that have enough others.
+        let is_entry = |c: &Connection| {
+            now < c.added_at + SETTLED_AFTER && c.dialled.is_some_and(|target| self.targets.is_direct(target))
+        };
+        let entries = usize::from(self.connections.values().any(is_entry));
+        let lacking = (MIN_NEIGHBOURS + entries).saturating_sub(count);
+        let lacking = lacking.min(self.targets.room(count));
         if lacking == 0 || !self.peers.is_partial() || !self.config.discovery {
             self.neighbours.chosen = Sample::default();
             return;

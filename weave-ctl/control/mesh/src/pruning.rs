@@ -24,7 +24,7 @@ use super::neighbours::{MAX_NEIGHBOURS, MIN_NEIGHBOURS};
 use super::summary::PeerSummary;
 
 /// Age at which all peers know of a connection. Younger ones neither count nor are released.
-const SETTLED_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const SETTLED_AFTER: Duration = Duration::from_secs(10);
 /// Shortest time between two rounds. The longest is twice that, so that peers do not prune in step.
 const INTERVAL: Duration = Duration::from_secs(3);
 /// Time for which a connection that the other end has kept is not released again.
