@@ -140,8 +140,8 @@ pub struct Names {
     entries: BTreeMap<Arc<Id>, Stored>,
     by_key: BTreeMap<u64, Arc<Id>>,
     by_origin: BTreeMap<PeerName, Ids>,
-    /// Index of `entries` and `retained`. The lists are sorted; most have one item, for which a set would be too large.
-    by_addr: BTreeMap<IpAddr, Vec<Arc<Id>>>,
+    /// Index of `entries` and `retained`.
+    by_addr: BTreeMap<IpAddr, Ids>,
     pub(super) checksum: Checksum,
     /// Entries of peers that have vanished lately. None of them is in `entries`.
     retained: BTreeMap<Arc<Id>, Retained>,
@@ -563,20 +563,12 @@ impl Names {
     }
 
     fn index_address(&mut self, id: &Arc<Id>) {
-        let ids = self
-            .by_addr
-            .entry(id.ip())
-            .or_insert_with(|| Vec::with_capacity(1));
-        if let Err(at) = ids.binary_search(id) {
-            ids.insert(at, Arc::clone(id));
-        }
+        self.by_addr.entry(id.ip()).or_default().insert(Arc::clone(id));
     }
 
-    fn unindex_address(&mut self, id: &Arc<Id>) {
-        if let Some(ids) = self.by_addr.get_mut(&id.ip())
-            && let Ok(at) = ids.binary_search(id)
-        {
-            ids.remove(at);
+    fn unindex_address(&mut self, id: &Id) {
+        if let Some(ids) = self.by_addr.get_mut(&id.ip()) {
+            ids.remove(id);
             if ids.is_empty() {
                 self.by_addr.remove(&id.ip());
             }

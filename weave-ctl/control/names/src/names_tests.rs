@@ -15,11 +15,11 @@ impl Names {
         let all = self.entries.len();
         assert_eq!(self.by_key.len(), all);
         assert_eq!(
-            self.by_addr.values().map(Vec::len).sum::<usize>(),
+            self.by_addr.values().map(BTreeSet::len).sum::<usize>(),
             all + self.retained.len()
         );
         assert_eq!(self.by_origin.values().map(BTreeSet::len).sum::<usize>(), all);
-        let versions = weave_mesh::reconcile::Reconcile::versions(self);
+        let versions = self.versions();
         assert_eq!(self.checksum, versions.into_iter().collect());
         assert_eq!(self.shares.used(), all);
         all + self.pending.len()

@@ -5,12 +5,12 @@ use weave_sim::{Figures, Scale};
 
 /// Options of `cargo xtask bench scale`.
 #[derive(clap::Args)]
-#[command(after_help = "Example:\n  cargo xtask bench scale --hosts 50,1000 --containers 2 --verbose")]
+#[command(after_help = "Example:\n  cargo xtask bench scale --hosts 50,200 --containers 2 --verbose")]
 pub struct Arguments {
     /// Sizes of the clusters
     #[arg(long, value_delimiter = ',', default_value = "10,32,50,100,200")]
     hosts: Vec<usize>,
-    /// Containers of each host. The simulator needs about 2 kB for each container at each host
+    /// Containers of each host. With one, 500 hosts need 2 GB, as each host stores the whole cluster
     #[arg(long, default_value_t = 1)]
     containers: usize,
     /// Simulate clusters without a password
