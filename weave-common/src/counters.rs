@@ -117,6 +117,8 @@ counters! {
     drop_spoofed_mac,
     /// Dropped: the source IP address is forged or unreadable. It was not assigned to the container.
     drop_spoofed_ip,
+    /// Dropped: this host is ephemeral, and its lease has ended.
+    drop_lease_ended,
     /// Dropped: an IPv6 router advertisement or redirect of a container.
     drop_router_advertisement,
     /// Dropped: a container has sent it to a network that it is not on, or out of an internal network.

@@ -22,17 +22,24 @@ use crate::{Env, Failure, Outcome, out};
 #[command(
     after_help = "Run it on an admin, which must be reachable when the other host joins.\n\n\
     Examples:\n  weave invite\n  (umask 077; weave invite --uses 20 --expires 24h --token-only > token)\n  \
-    weave invite --address vpn.example.com\n  weave invite --list"
+    weave invite --ephemeral --absence 15m\n  weave invite --address vpn.example.com\n  weave invite --list"
 )]
 pub(crate) struct InviteArgs {
     /// Make the host an admin, which can invite, revoke and change policies
     #[arg(long)]
     admin: bool,
-    /// Number of hosts that can join with the token
-    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    /// For hosts that come and go: each is removed with its addresses when it stops, or has been absent. It uses its
+    /// addresses only as long as it reaches this host
+    #[arg(long, conflicts_with = "admin")]
+    ephemeral: bool,
+    /// Time without contact after which an ephemeral host is removed; at least 30s
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration, requires = "ephemeral")]
+    absence: Duration,
+    /// Number of hosts that can join with the token; with --ephemeral at the same time, and by default 1000
+    #[arg(long, value_name = "COUNT", default_value = "1", default_value_if("ephemeral", "true", "1000"), value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
-    /// How long the token is valid, such as 30m or 7d
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration)]
+    /// How long the token is valid, such as 30m or 7d; with --ephemeral by default 365d
+    #[arg(long, value_name = "DURATION", default_value = "1h", default_value_if("ephemeral", "true", "365d"), value_parser = duration)]
     expires: Duration,
     /// Address or name at which the other host reaches this one; can be repeated [default: this host's addresses]
     #[arg(long, value_name = "HOST[:PORT]")]
@@ -41,7 +48,7 @@ pub(crate) struct InviteArgs {
     #[arg(long)]
     token_only: bool,
     /// List the valid tokens that this host has issued
-    #[arg(long, conflicts_with_all = ["admin", "uses", "expires", "address", "token_only"])]
+    #[arg(long, conflicts_with_all = ["admin", "ephemeral", "uses", "expires", "address", "token_only"])]
     list: bool,
     #[command(flatten)]
     format: Format,
@@ -112,6 +119,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     let invitation = Invitation {
         uses,
         is_admin,
+        absence: args.ephemeral.then_some(args.absence),
         lifetime: args.expires,
         addresses: args.address,
     };
@@ -128,7 +136,14 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         1 => "one host".to_owned(),
         _ => format!("{uses} hosts"),
     };
-    let role = if is_admin { ", as admin" } else { "" };
+    let role = if args.ephemeral {
+        let absence = units::duration(args.absence.as_secs());
+        format!(" at a time, each removed after an absence of {absence}")
+    } else if is_admin {
+        ", as admin".to_owned()
+    } else {
+        String::new()
+    };
     let valid = format!(
         "Valid for {hosts}{role}, for {}. Keep it secret; 'weave invite --withdraw {id:.8}' ends it.",
         units::duration(args.expires.as_secs())

@@ -34,6 +34,7 @@ mod guard;
 mod heartbeat;
 mod host_nat;
 mod learn;
+mod lease;
 #[cfg(feature = "log")]
 mod log;
 mod maps;
@@ -65,6 +66,9 @@ use crate::shortcut::Cleared;
 /// Ingress of a container's port.
 #[classifier]
 pub fn weave_port(ctx: TcContext) -> i32 {
+    if lease::has_ended(&ctx) {
+        return packet::DROP;
+    }
     let mut cleared = Cleared::NOTHING;
     shortcut::send(&ctx, &mut cleared).unwrap_or_else(|| port::ingress(&ctx, cleared))
 }
@@ -72,6 +76,9 @@ pub fn weave_port(ctx: TcContext) -> i32 {
 /// Transmit path of a container's netkit device. Frames without a shortcut reach [`weave_port`] through a queue.
 #[classifier]
 pub fn weave_netkit(ctx: TcContext) -> i32 {
+    if lease::has_ended(&ctx) {
+        return packet::DROP;
+    }
     let mut cleared = Cleared::NOTHING;
     shortcut::send(&ctx, &mut cleared).unwrap_or(packet::NEXT)
 }

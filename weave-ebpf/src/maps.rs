@@ -26,6 +26,10 @@ pub static CONFIG: Array<Config, 1> = Array::new();
 #[btf_map]
 pub static GENERATION: Array<u64, 1> = Array::new();
 
+/// End of the lease of an ephemeral host, in nanoseconds since boot; 0 on a permanent host.
+#[btf_map]
+pub static LEASE: Array<u64, 1> = Array::new();
+
 /// Location of each MAC address: a peer or a local port.
 #[btf_map]
 pub static MACS: HashMap<MacKey, MacEntry, SET_BY_LOADER> = HashMap::new();

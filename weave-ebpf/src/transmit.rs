@@ -11,11 +11,14 @@ use crate::packet::{
     set_priority, vni,
 };
 use crate::too_big::Fit;
-use crate::{encap, flood, host_nat, learn, policy, resolve, sleeve, too_big};
+use crate::{encap, flood, host_nat, learn, lease, policy, resolve, sleeve, too_big};
 
 /// Handles a frame that the bridge sends to the overlay, through the VXLAN device or the TAP of sleeve.
 #[inline(always)]
 pub fn from_bridge(ctx: &TcContext) -> i32 {
+    if lease::has_ended(ctx) {
+        return DROP;
+    }
     if host_nat::is_on() && !policy::may_leave(ctx, policy::Exit::Interface(0)) {
         return DROP;
     }

@@ -12,7 +12,7 @@ use rand::RngExt;
 use weave_ipam::allocator::Allocator;
 use weave_ipam::mode::InitMode;
 use weave_membership::passwords::{Passwords, Proofs};
-use weave_membership::roster::Hex;
+use weave_membership::roster::{Applicant, Fingerprint, Hex, PublicKey};
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake, Mesh};
 use weave_mesh::crypto::{Password, SessionKey};
@@ -304,7 +304,6 @@ impl World<Daemon> {
                 range: launch.range,
                 default_subnet: host.default_subnet,
                 init: launch.init.clone(),
-                reclaim_after: None,
             }),
             ipv6: None,
             domain: Some(DOMAIN.to_owned()),
@@ -368,9 +367,21 @@ impl World<Daemon> {
         host.containers = Default::default();
     }
 
+    /// Like [`Self::erase`], for a host that never returns. Frees the memory of its last process.
+    pub(crate) fn scrap(&mut self, node: usize) {
+        self.erase(node);
+        self.nodes[node].memory = None;
+    }
+
+    /// Asks an admin to admit a host that has proved to know a token.
+    pub(crate) fn apply(&mut self, admin: usize, applicant: (PublicKey, Fingerprint, Applicant)) {
+        self.tell(admin, Input::Applicant(ConnId::MAX, applicant));
+    }
+
     fn time(&self, node: usize) -> Time {
         Time {
             now: self.now,
+            since_boot: self.now,
             unix_ms: self.unix_time(node).unsigned_abs() * 1000 + u64::from(self.now.subsec_millis()),
         }
     }
@@ -467,6 +478,7 @@ impl World<Daemon> {
                 let delay = self.delay(20_000);
                 self.post(node, delay, Event::FoundAttached);
             }
+            Output::AddressUse(allowed) => self.nodes[node].containers.allowed = Some(allowed),
             Output::OwnRanges(_) | Output::GivenPeers(_) | Output::Multicast(_) | Output::Unicast(..) => {}
             Output::Renamed => self.fail(&format!(
                 "{} gives up its name, which no other peer has",

@@ -27,6 +27,8 @@ pub enum ClientRequest {
     Release(String),
     /// Give all address space to another peer.
     Depart,
+    /// Give up the lease of an ephemeral host.
+    Leave,
     /// Take over the address space of this peer.
     Remove(usize),
     /// Dial these peers.

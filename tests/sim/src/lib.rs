@@ -34,6 +34,7 @@ mod check;
 mod clients;
 mod cluster;
 mod daemon;
+pub mod ephemeral;
 mod ledger;
 mod link;
 mod log;

@@ -6,6 +6,7 @@ mod sim_boot;
 mod sim_cluster;
 mod sim_data_loss;
 mod sim_disk;
+mod sim_ephemeral;
 mod sim_forged;
 mod sim_gossip;
 mod sim_hostile;

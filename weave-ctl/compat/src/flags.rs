@@ -65,6 +65,11 @@ const FLAGS: &[(&str, ArgumentKind, FlagAction)] = &[
     ("proc-path", Value, NO_CONTAINER),
     ("profile", Value, Note("use perf")),
     (
+        "reclaim-after",
+        Value,
+        Note("hosts that join with a token from 'weave invite --ephemeral' are removed by themselves"),
+    ),
+    (
         "token",
         Value,
         Refuse("there is no discovery service any more; list the peers on the command line instead"),

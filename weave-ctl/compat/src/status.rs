@@ -134,9 +134,6 @@ fn summary(report: &Report) -> String {
         if let Some(prefix) = &ipam.ipv6_prefix {
             line(&mut out, "IPv6Prefix", prefix);
         }
-        if let Some(seconds) = ipam.reclaim_after_seconds {
-            line(&mut out, "ReclaimAfter", &units::duration(seconds));
-        }
     }
     if let Some(dns) = &report.dns {
         let live = dns.entries.iter().filter(|e| e.tombstone == 0).count();
@@ -341,7 +338,7 @@ pub(super) fn ipam_status(ipam: &Ipam) -> String {
         return if ipam.entries.iter().all(|e| !e.is_known_peer) {
             "all IP ranges owned by unreachable peers - use 'rmpeer' if they are dead"
         } else if ipam.withheld {
-            "waiting for a majority of ring owners: no new addresses, as others may take over ours (--reclaim-after)"
+            "waiting for a lease from the admin that has invited this ephemeral host"
         } else if !ipam.pending_allocates.is_empty() {
             "waiting for IP(s) to become available"
         } else {

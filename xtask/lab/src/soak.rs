@@ -108,6 +108,7 @@ pub fn run(args: &Args) -> Result<()> {
         heading(&format!("Simulated clusters for {minutes} minutes"));
         let time = Duration::from_secs_f64(minutes * 60.0);
         println!("{}", weave_sim::soak(time, seed_from_clock())?);
+        println!("{}", weave_sim::ephemeral::churn(seed_from_clock(), 5000));
     }
     sleeve
 }

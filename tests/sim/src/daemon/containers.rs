@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use rand::RngExt;
 use serde_json::json;
-use weave_node::Input;
 use weave_node::policy::{
     Directory, Enforcement, PolicyInput, PolicyOutput, PortChange, PortInfo, Sender, Snapshot,
 };
+use weave_node::{AddressUse, Input};
 use weave_policy::document::Document;
 use weave_types::address::{Address, Cidr};
 
@@ -30,6 +30,8 @@ pub(crate) struct Containers {
     /// Snapshot that the kernel enforces; `None` while it has no rules.
     pub(crate) enforced: Option<Arc<weave_policy::world::World>>,
     is_enforcing: bool,
+    /// Addresses that the kernel lets the host use; `None` before the first daemon has said so.
+    pub(crate) allowed: Option<AddressUse>,
 }
 
 impl Containers {
@@ -81,6 +83,9 @@ impl World<Daemon> {
     /// Tells a new node what the host has. Like the daemon, it labels all containers again.
     pub(super) fn start_containers(&mut self, node: usize) {
         self.nodes[node].containers.is_enforcing = false;
+        if let Some(AddressUse::Leased { until, .. }) = self.nodes[node].containers.allowed {
+            self.tell(node, Input::Lease(until));
+        }
         let ports = self.nodes[node].containers.ports.clone();
         let indexes = ports.values().map(|(ifindex, _)| *ifindex).collect();
         let scan = PortChange::Scanned(ports.values().copied().map(port).collect(), indexes);

@@ -85,8 +85,13 @@ impl Daemon {
         self.disk.content.credentials.clone()
     }
 
+    /// Puts a key and a roster on the disk, like `weave init` and `weave join`.
+    pub fn set_credentials(&mut self, credentials: Credentials) {
+        self.disk.content.credentials = Some(Arc::new(credentials));
+    }
+
     /// Returns the other values on the disk.
-    pub(super) fn saved_values(&self) -> &BTreeMap<String, Value> {
+    pub(crate) fn saved_values(&self) -> &BTreeMap<String, Value> {
         &self.disk.content.values
     }
 

@@ -63,6 +63,7 @@ impl World<Daemon> {
             },
             ClientRequest::Release(owner) => Request::Release { owner, addr: None },
             ClientRequest::Depart => Request::Depart,
+            ClientRequest::Leave => Request::Leave,
             ClientRequest::Remove(peer) => Request::RemovePeer {
                 peer: name(peer).to_string(),
                 force: false,
@@ -146,7 +147,13 @@ impl World<Daemon> {
             (ClientRequest::Claim(..), Err(RequestError::BadRequest(_))) => self.ledger.refused += 1,
             // The owner may have had no addresses.
             (ClientRequest::Release(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
-            (ClientRequest::Depart | ClientRequest::Remove(_) | ClientRequest::Connect(_), Ok(_)) => {}
+            (
+                ClientRequest::Depart
+                | ClientRequest::Leave
+                | ClientRequest::Remove(_)
+                | ClientRequest::Connect(_),
+                Ok(_),
+            ) => {}
             (ClientRequest::Trust(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
             (ClientRequest::Report, Ok(Reply::Report(_))) => {}
             (ClientRequest::Name { name, exists }, Ok(_)) => {

@@ -93,7 +93,6 @@ fn ipam_summary(ipam: &Ipam) -> Value {
         "Status": ipam_status(ipam),
         "Range": ipam.range,
         "DefaultSubnet": ipam.default_subnet,
-        "ReclaimAfterSeconds": ipam.reclaim_after_seconds,
     })
 }
 

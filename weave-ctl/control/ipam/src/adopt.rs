@@ -86,7 +86,6 @@ impl Allocator {
         };
         let addresses = self.addresses_in_range();
         self.orphans.requests.clear();
-        self.reclaim.taken.clear();
         self.rebuild();
         self.remove_resolved_conflicts();
         self.pending.adoptions.push(Adoption {

@@ -16,7 +16,8 @@
 //! - An address is recorded for at most one ID.
 //! - New addresses come only from ranges that the ring assigns to this peer.
 
-use super::reclaim::Reclaim;
+use super::blocks::Blocks;
+use super::leases::Leases;
 use super::removal::Removals;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -84,8 +85,8 @@ pub struct Allocator {
     pub(super) ownership: Ownership,
     /// Takeovers by `rmpeer`.
     pub(super) removals: Removals,
-    /// Automatic takeovers (`--reclaim-after`).
-    pub(super) reclaim: Reclaim,
+    pub(super) blocks: Blocks,
+    pub(super) leases: Leases,
     pub(super) saved: Saved,
     /// Half of the allocation range without named networks, while the other half has some.
     pub(super) default_half: Option<Cidr>,
@@ -130,7 +131,8 @@ impl Allocator {
             conflicts: Conflicts::default(),
             ownership: Ownership::default(),
             removals: Removals::default(),
-            reclaim: Reclaim::default(),
+            blocks: Blocks::default(),
+            leases: Leases::default(),
             saved: Saved::default(),
             default_half: None,
             config,
@@ -239,6 +241,7 @@ impl Allocator {
         let ranges = self.ring.owned_ranges(self.config.name);
         if !self.space.covers_exactly(&ranges) {
             self.space.extend(&ranges);
+            self.blocks.awaited.clear();
         }
         if !self.space.covers_exactly(&ranges) {
             info!("the ring assigns ranges of this peer to others");
@@ -283,7 +286,10 @@ impl Allocator {
         self.release_dead(out.now());
         self.expire_conflicts(out);
         self.announce_addresses(out.now());
-        self.track_absent_owners(out);
+        self.track_owners(out);
+        self.take_over_expired(out);
+        self.join_entries(out);
+        self.blocks.awaited.clear();
         self.finish_adoptions(Some(out.now()));
         self.retry_pending(out);
         self.on_deadline(out);

@@ -201,6 +201,7 @@ fn example_of_the_specification() {
     assert_eq!(net.allocators[0].our_ranges(), [cidr("10.2.0.0/16").range()]);
 
     let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default(), InitMode::Observer]);
+    net.out.is_weave_net = true;
     assert_eq!(net.allocate(1, "first", "10.2.0.0/16"), some("10.2.128.0/16"));
 }
 
@@ -213,6 +214,7 @@ fn allocation_matches_three_weave_net_peers() {
         0,
         &[seed(0), InitMode::Observer, InitMode::Observer],
     );
+    net.out.is_weave_net = true;
     let subnet = "10.32.0.0/12";
     assert_eq!(net.allocate(0, "c1", subnet), some("10.32.0.1/12"));
     net.gossip();

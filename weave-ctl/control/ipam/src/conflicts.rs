@@ -200,10 +200,11 @@ impl Allocator {
     }
 
     pub(super) fn report_lost(&self, now: Now) -> Vec<weave_api_types::LostAddress> {
-        let lost = self.orphans.lost.iter();
-        let lost = lost.map(|(addr, lost)| weave_api_types::LostAddress {
+        let refused = self.refused_orphans();
+        let lost = self.orphans.lost.values().chain(&refused);
+        let lost = lost.map(|lost| weave_api_types::LostAddress {
             ident: lost.id.clone(),
-            address: std::net::Ipv4Addr::from(*addr).to_string(),
+            address: std::net::Ipv4Addr::from(lost.cidr.addr).to_string(),
             peer: lost.owner.to_string(),
             nickname: self.peers.nickname(lost.owner),
             their_ident: String::new(),

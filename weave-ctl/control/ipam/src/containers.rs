@@ -26,6 +26,14 @@ pub(super) struct Containers {
     spared: BTreeMap<Address, Now>,
 }
 
+impl Containers {
+    /// Returns whether an address of the range may be in use although it is not recorded.
+    pub(crate) fn may_use(&self, range: Range) -> bool {
+        let mut all = self.attached.iter().chain(self.spared.keys());
+        all.any(|addr| range.contains(*addr))
+    }
+}
+
 impl Allocator {
     /// Handles the death of a container. Its addresses stay reserved for 30 s, and its pending requests are cancelled.
     pub fn container_died(&mut self, out: &dyn ChannelContext, id: &str) {
@@ -50,7 +58,7 @@ impl Allocator {
         let mut start = range.start;
         for end in Vec::from_iter(spared.map(|(addr, _)| *addr).chain([range.end])) {
             if start < end
-                && let Some(addr) = self.take_address(Range { start, end })
+                && let Some(addr) = self.space.allocate(Range { start, end })
             {
                 return Some(addr);
             }

@@ -189,22 +189,32 @@ impl Allocator {
         self.gossip.skipped.messages
     }
 
-    fn on_space_request(&mut self, out: &mut dyn ChannelContext, from: PeerName, range: Range) {
+    /// Handles a request for space. `count` is the number of addresses, which Weave Net does not give.
+    fn on_space_request(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        range: Range,
+        count: Option<u32>,
+    ) {
         // During a conflict, the requester has a different ring. While allocation is paused, the space may
         // already belong to another peer. In read-only mode, no grant can be saved. The requester asks again
         // later. A larger block may contain addresses that other hosts are about to claim.
         let must_wait = self.in_conflict(from)
             || self.is_paused()
+            || !self.knows_terms_of(from)
             || range.size() > 1 && self.awaits_claims()
             || self.lifecycle.read_only
             || !self.is_synchronised(out);
         if self.ring.is_empty() || from == self.config.name || must_wait {
             return;
         }
-        match self.donate(range) {
+        match self.donate(range, count) {
             Some(chunk) => {
-                debug!(range = %chunk, peer = %from, "granting address space");
-                self.ring.grant(chunk, from);
+                // The requester of an ephemeral host sees the new owner, and asks there.
+                let receiver = self.lessor().unwrap_or(from);
+                debug!(range = %chunk, peer = %receiver, "granting address space");
+                self.grant(chunk, receiver);
                 self.conflicts.duplicates.reserved.remove(&chunk.start);
                 broadcast(out);
             }
@@ -217,7 +227,7 @@ impl Allocator {
 
     /// Takes a block of free addresses in `range` out of this peer's space, for another peer. Returns `None` if there
     /// is nothing to give, or the ring has no room for more entries.
-    fn donate(&mut self, range: Range) -> Option<Range> {
+    fn donate(&mut self, range: Range, count: Option<u32>) -> Option<Range> {
         // The requester uses neither the first nor the last address of a subnet. If a grant contained only
         // these, peers without free addresses would pass them back and forth for ever.
         let usable = match range.size() {
@@ -228,7 +238,14 @@ impl Allocator {
         if full || self.lifecycle.departed || self.space.count_free(usable) == 0 {
             return None;
         }
-        self.take_free_block(range)
+        match count {
+            // A smaller block could consist of these two.
+            Some(count) if count < 4 || self.space.count_free(usable) < 8 => {
+                self.space.donate_block(usable, count)
+            }
+            Some(count) => self.space.donate_block(range, count),
+            None => self.space.donate(range),
+        }
     }
 }
 
@@ -249,7 +266,8 @@ impl Channel for Allocator {
         payload: &[u8],
     ) -> Result<(), Rejected> {
         match Unicast::decode(payload) {
-            Ok(Unicast::SpaceRequest(range)) => self.on_space_request(out, from, range),
+            Ok(Unicast::SpaceRequest(range)) => self.on_space_request(out, from, range, None),
+            Ok(Unicast::BlockRequest(range, count)) => self.on_space_request(out, from, range, Some(count)),
             Ok(Unicast::RingUpdate(state)) => {
                 self.on_state(out, Some(from), state);
             }

@@ -7,6 +7,10 @@
 //! allocation also works in a partitioned network. A peer without free addresses asks another one for space. Only the
 //! owner of a range can change it, so no address is allocated twice.
 //!
+//! **Blocks.** A peer asks for about as many addresses as it uses already, keeps a reserve, and returns the rest
+//! (`blocks.rs`). With host keys, it joins its adjacent entries, so that the ring shrinks again (`eras.rs`). The space of
+//! an ephemeral host is leased from an admin, who takes it over when the lease has ended (`leases.rs`).
+//!
 //! **First division.** The range is divided by a vote (`bootstrap.rs`), or by `--ipalloc-init seed=…`. The vote
 //! includes all peers in the topology, and waits until the topology has stopped growing. Weave Net instead required a
 //! majority of the hosts on the command line; two peers without any would each create a ring, although a third peer
@@ -42,16 +46,19 @@ pub mod adopt;
 pub mod allocator;
 #[cfg(test)]
 mod allocator_tests;
+pub mod blocks;
 mod bootstrap;
 #[cfg(test)]
 mod conflict_tests;
 pub(crate) mod conflicts;
 mod containers;
 mod duplicates;
+mod eras;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gossip;
 mod initial_sync;
+pub mod leases;
 mod merge;
 pub mod message;
 pub mod mode;
@@ -65,7 +72,6 @@ pub mod paxos;
 mod peers;
 pub mod persist;
 mod read_only;
-pub mod reclaim;
 mod removal;
 pub mod ring;
 #[cfg(test)]

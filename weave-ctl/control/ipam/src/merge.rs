@@ -116,6 +116,7 @@ impl Ring {
             peer: us,
             version: new.version.wrapping_add(1),
             free: 0,
+            lessor: None,
             ..*new
         };
         let in_use = |token, next| self.parts(token, next).any(&has_allocations);

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use weave_mesh::gob::{Decoder, Fields, GobError, Type, Value, encode, put_bytes, put_uint};
+use weave_mesh::reconcile::wire::Reader;
 use weave_types::address::Range;
 use weave_types::name::PeerName;
 
+use super::eras::read_extension;
 use super::paxos::{Accepted, Claims, MAX_NODES, NodeId, Nodes, Proposal};
 use super::ring::{Entry, MAX_ENTRIES, Ring};
 
@@ -29,6 +31,8 @@ pub struct State {
 pub(crate) enum Unicast {
     /// Request for free space in the range.
     SpaceRequest(Range),
+    /// Request for this number of free addresses in the range. To Weave Net it is a [`Self::SpaceRequest`].
+    BlockRequest(Range, u32),
     /// State of the sender.
     RingUpdate(State),
     /// Refusal: the sender has no free space in the range.
@@ -112,20 +116,30 @@ impl State {
             put_node(Fields::new(out), node).end();
             put_claims(Fields::new(out), claims).end();
         };
-        encode(&STATE, |out| {
+        let mut payload = encode(&STATE, |out| {
             Fields::new(out)
                 .int(unix_now)
                 .map(Some(self.nicknames.iter()), nickname)
                 .map(self.paxos.as_ref().map(Nodes::iter), vote)
                 .child(self.ring.as_ref(), put_ring)
                 .end()
-        })
+        });
+        if let Some(ring) = &self.ring {
+            ring.write_extension(&ring.entries, &mut payload);
+        }
+        payload
     }
 
     /// Decodes a state like [`State::decode`], together with the sender's clock (Unix time in seconds).
     pub(crate) fn decode_with_clock(payload: &[u8]) -> Result<(Self, i64), MessageError> {
-        let value = Decoder::new(payload).require("IPallocation state")?;
-        Ok((Self::from_value(&value)?, value.int("Now")?))
+        let mut decoder = Decoder::new(payload);
+        let value = decoder.require("IPallocation state")?;
+        let mut state = Self::from_value(&value)?;
+        if let Some(ring) = &mut state.ring {
+            let extension = read_extension(Reader(decoder.rest()), &mut ring.entries);
+            extension.map_err(|_| MessageError::OutOfRange("the extension of the ring"))?;
+        }
+        Ok((state, value.int("Now")?))
     }
 
     /// Decodes a state. Skips invalid nicknames and voters; fails on an invalid ring.
@@ -170,6 +184,9 @@ impl Unicast {
     pub(crate) fn encode(&self, unix_now: i64) -> Vec<u8> {
         let (kind, rest) = match self {
             Self::SpaceRequest(range) => (0, encode_range(*range)),
+            Self::BlockRequest(range, count) => {
+                (0, [&encode_range(*range), &count.to_be_bytes()[..]].concat())
+            }
             Self::RingUpdate(state) => (1, state.encode(unix_now)),
             Self::SpaceDenied(range) => (2, encode_range(*range)),
         };
@@ -180,9 +197,12 @@ impl Unicast {
     pub(crate) fn decode(payload: &[u8]) -> Result<Self, MessageError> {
         let (kind, rest) = payload.split_first().ok_or(MessageError::UnknownKind)?;
         match kind {
-            0 => Ok(Self::SpaceRequest(decode_range(rest)?)),
+            0 => Ok(match decode_range(rest)? {
+                (range, &[a, b, c, d]) => Self::BlockRequest(range, u32::from_be_bytes([a, b, c, d])),
+                (range, _) => Self::SpaceRequest(range),
+            }),
             1 => Ok(Self::RingUpdate(State::decode(rest)?)),
-            2 => Ok(Self::SpaceDenied(decode_range(rest)?)),
+            2 => Ok(Self::SpaceDenied(decode_range(rest)?.0)),
             _ => Err(MessageError::UnknownKind),
         }
     }
@@ -246,9 +266,11 @@ fn uint32(value: &Value<'_>, field: &'static str) -> Result<u32, MessageError> {
     u32::try_from(value.uint(field)?).map_err(|_| MessageError::OutOfRange(field))
 }
 
-fn decode_range(payload: &[u8]) -> Result<Range, MessageError> {
-    let value = Decoder::new(payload).require("IPallocation range")?;
-    fields_to_range(&value)
+/// Returns the range, and the bytes that follow it.
+fn decode_range(payload: &[u8]) -> Result<(Range, &[u8]), MessageError> {
+    let mut decoder = Decoder::new(payload);
+    let value = decoder.require("IPallocation range")?;
+    Ok((fields_to_range(&value)?, decoder.rest()))
 }
 
 fn fields_to_range(value: &Value<'_>) -> Result<Range, MessageError> {
@@ -334,6 +356,8 @@ pub fn decode_ring(value: &Value<'_>) -> Result<Ring, MessageError> {
             peer: name(value)?,
             version: uint32(value, "Version")?,
             free: uint32(value, "Free")?,
+            era: 0,
+            lessor: None,
         })
     };
     let entries = value.slice("Entries")?;
@@ -383,6 +407,8 @@ mod tests {
             peer,
             version: 0,
             free: 524_288,
+            era: 0,
+            lessor: None,
         };
         let other = peer(0x8a3e_3e3e_3e3e);
         let ring = Ring {

@@ -1,13 +1,10 @@
 //! What named networks need from the allocator (control.md 11).
 
 use weave_mesh::channel::ChannelContext;
-use weave_types::address::{Cidr, Range};
-use weave_types::name::PeerName;
+use weave_types::address::Cidr;
 use weave_types::network;
 
 use super::allocator::Allocator;
-use super::message::Unicast;
-use super::mode::InitMode;
 use super::ring::Ring;
 
 impl Allocator {
@@ -40,23 +37,6 @@ impl Allocator {
             .filter(|addr| self.owned.owner(**addr).is_none());
         let foreign = foreign.map(|&addr| Cidr { addr, prefix_len: 32 });
         recorded.chain(claimed).chain(lost).chain(foreign)
-    }
-
-    /// Returns whether this host can allocate an address in `range` without asking another.
-    #[must_use]
-    pub fn has_free(&self, range: Range) -> bool {
-        self.space.count_free(range) > 0
-    }
-
-    /// Asks a host for about half of its free space in `range`, ahead of need. An observer stays without space until it has
-    /// a container.
-    pub fn request_reserve(&mut self, out: &mut dyn ChannelContext, donor: PeerName, range: Range) {
-        let is_observer = self.config.mode == InitMode::Observer && !self.ring.owns(self.config.name);
-        let is_frozen = self.lifecycle.stopping || self.lifecycle.read_only;
-        if !is_observer && !is_frozen && !self.in_conflict(donor) {
-            // The caller asks again.
-            let _ = self.send(out, donor, &Unicast::SpaceRequest(range));
-        }
     }
 
     /// Sets the half of the allocation range that has named networks. Subnets that span both halves get no addresses there.

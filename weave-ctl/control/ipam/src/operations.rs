@@ -1,6 +1,5 @@
 //! Address operations: allocate, claim, free, and waiting for the first IPAM ring (control.md 1.10).
 
-use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use tracing::warn;
@@ -213,31 +212,20 @@ impl Allocator {
                 preferred,
                 kind,
             };
-            self.attempt_allocate(out, allocate, &mut BTreeSet::new());
+            self.attempt_allocate(out, allocate);
         }
         self.finish();
     }
 
-    fn attempt_allocate(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        allocate: Allocate,
-        requested: &mut BTreeSet<Cidr>,
-    ) {
-        match self.try_allocate(out, &allocate, requested) {
+    fn attempt_allocate(&mut self, out: &mut dyn ChannelContext, allocate: Allocate) {
+        match self.try_allocate(out, &allocate) {
             Some(reply) => self.outbox.reply(allocate.request, reply),
             None => self.pending.allocates.push(allocate),
         }
     }
 
-    /// Allocates from this peer's own space. If no address is free there, requests space from another peer,
-    /// unless `requested` shows that a request for the same subnet has just been sent.
-    fn try_allocate(
-        &mut self,
-        out: &mut dyn ChannelContext,
-        allocate: &Allocate,
-        requested: &mut BTreeSet<Cidr>,
-    ) -> Option<Reply> {
+    /// Allocates from this peer's own space. If no address is free there, requests space from another peer.
+    fn try_allocate(&mut self, out: &mut dyn ChannelContext, allocate: &Allocate) -> Option<Reply> {
         let Allocate { id, subnet, .. } = allocate;
         let prefix_len = subnet.prefix_len;
         if prefix_len > 30 {
@@ -273,20 +261,12 @@ impl Allocator {
         let claim = |addr: &Address| hosts.contains(*addr) && self.space.claim(*addr).is_ok();
         let preferred = allocate.preferred.filter(claim);
         let unspared = preferred.or_else(|| self.take_unspared(hosts));
-        if let Some(addr) = unspared.or_else(|| self.take_address(hosts)) {
+        if let Some(addr) = unspared.or_else(|| self.space.allocate(hosts)) {
             let cidr = Cidr { addr, prefix_len };
             self.record(id, allocate.kind, cidr);
             return Some(Reply::Allocated(cidr));
         }
-        if requested.insert(*subnet) {
-            let donors = self.ring.peers_with_space(source.range(), &mut self.rng);
-            let request = Unicast::SpaceRequest(source.range());
-            for donor in donors {
-                if self.send(out, donor, &request).is_ok() {
-                    break;
-                }
-            }
-        }
+        self.request_space(out, source);
         None
     }
 
@@ -454,6 +434,7 @@ impl Allocator {
     /// Fails the claims for `range` after a refusal by the peer `from`. Only a refusal for exactly the
     /// claimed address, by its owner, is final.
     pub(super) fn on_space_denied(&mut self, now: Now, from: PeerName, range: Range) {
+        self.blocks.awaited.retain(|subnet, _| subnet.range() != range);
         if range.size() == 1 && self.ring.owner(range.start) == Some(from) {
             self.on_recovery_refused(now, from, range.start);
         }
@@ -497,9 +478,8 @@ impl Allocator {
         for claim in std::mem::take(&mut self.pending.claims) {
             self.attempt_claim(out, claim);
         }
-        let mut requested = BTreeSet::new();
         for allocate in std::mem::take(&mut self.pending.allocates) {
-            self.attempt_allocate(out, allocate, &mut requested);
+            self.attempt_allocate(out, allocate);
         }
     }
 

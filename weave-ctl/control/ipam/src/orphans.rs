@@ -13,6 +13,7 @@ use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
 use super::message::Unicast;
+use super::operations::EXPOSE;
 use super::space::single;
 
 /// Maximum number of recovery requests sent at once.
@@ -68,9 +69,34 @@ impl Allocator {
         orphans.map(|(id, cidr)| (id.to_owned(), cidr)).collect()
     }
 
+    /// Returns the addresses that an ephemeral host keeps asking for, although their new owners have refused.
+    pub(super) fn refused_orphans(&self) -> Vec<LostAddress> {
+        let refused = |(id, cidr): (String, Cidr)| {
+            let request = self
+                .orphans
+                .requests
+                .get(&cidr.addr)
+                .filter(|_| self.is_ephemeral())?;
+            Some(LostAddress {
+                id,
+                cidr,
+                owner: request.refused_by?,
+                since: request.at,
+            })
+        };
+        self.orphans().into_iter().filter_map(refused).collect()
+    }
+
+    /// Returns whether the host itself has an address that belongs to another peer now.
+    #[must_use]
+    pub fn exposes_orphan(&self) -> bool {
+        let mut exposed = self.owned.addresses_of(EXPOSE).iter();
+        exposed.any(|cidr| self.is_orphan(cidr.addr))
+    }
+
     /// Requests orphaned addresses from their new owners.
     pub(super) fn recover_orphans(&mut self, out: &mut dyn ChannelContext) {
-        if !self.orphans.exist || self.lifecycle.stopping {
+        if !self.orphans.exist || self.lifecycle.stopping || self.is_paused() {
             self.orphans.requests.clear();
             return;
         }
@@ -113,11 +139,15 @@ impl Allocator {
             }
             None => return,
         }
-        self.orphans.requests.remove(&addr);
         let Some((id, cidr)) = self.owned.addresses().find(|(_, c)| c.addr == addr) else {
             return;
         };
+        // An ephemeral host keeps the container disconnected, and connects it again if the address becomes free.
+        if self.is_ephemeral() && (id == EXPOSE || self.containers.attached.contains(&addr)) {
+            return;
+        }
         let id = id.to_owned();
+        self.orphans.requests.remove(&addr);
         warn!(
             %cidr, container = %id, peer = %owner,
             "a container needs another address: another peer now owns and uses it"

@@ -5,7 +5,8 @@
 //! owners therefore rejects a change of ownership by publishing a newer entry, so that wrong information from
 //! one peer does not persist.
 
-use std::collections::BTreeSet;
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tracing::{info, warn};
@@ -18,6 +19,7 @@ use weave_types::name::PeerName;
 use super::allocator::Allocator;
 use super::merge::MergePolicy;
 use super::ring::{Entry, Ring, RingError};
+use super::space::merge_adjacent;
 
 /// Time after the return of another owner in which that owner may still report a takeover.
 const ACCEPT_AFTER_RETURN: Duration = Duration::from_secs(40);
@@ -43,7 +45,9 @@ pub(super) struct Ownership {
     /// Time until which reported takeovers are accepted.
     takeover_possible_until: Option<Now>,
     /// Owners that became unreachable and have not returned.
-    unreachable: BTreeSet<PeerName>,
+    pub(crate) unreachable: BTreeSet<PeerName>,
+    /// Present owners that are unreachable, with the start of their absence.
+    absent: BTreeMap<PeerName, Now>,
     /// Ranges gained recently from other peers.
     recent: Vec<Range>,
     /// Time until which former owners can claim recently gained ranges.
@@ -77,6 +81,8 @@ impl Ownership {
         self.recent.extend(ranges);
         if self.recent.len() > before {
             self.recent_until = now + RECENT_GAIN_PERIOD;
+            // While hosts come and go, the period never ends.
+            self.recent = merge_adjacent(&self.recent);
         }
     }
 
@@ -89,7 +95,8 @@ impl Allocator {
     fn merge_policy(&self, out: &dyn ChannelContext) -> MergePolicy<'_> {
         let owner_returned = self.ownership.unreachable.iter().any(|peer| out.is_known(*peer));
         let takeover_possible = Some(out.now()) < self.ownership.takeover_possible_until;
-        if self.ownership.loaded || owner_returned || takeover_possible || self.lifecycle.departed {
+        let yields = self.lifecycle.departed || self.is_ephemeral();
+        if self.ownership.loaded || owner_returned || takeover_possible || yields {
             MergePolicy::AcceptNewOwner
         } else {
             MergePolicy::KeepOwned(&self.ownership.recent)
@@ -104,14 +111,41 @@ impl Allocator {
         new.map(|(range, _)| range).collect()
     }
 
+    /// Returns this peer's ring and another one without the entries of past eras, and the other's entries that this peer has
+    /// overruled with a new era.
+    fn settle_eras<'a>(
+        &self,
+        theirs: &'a Ring,
+        policy: MergePolicy<'_>,
+    ) -> Result<(Ring, Cow<'a, Ring>, Vec<Entry>), RingError> {
+        let mut ours = self.ring.clone();
+        let is_comparable = !ours.is_empty() && !theirs.is_empty() && ours.range == theirs.range;
+        if !is_comparable || !ours.has_eras() && !theirs.has_eras() {
+            return Ok((ours, Cow::Borrowed(theirs), Vec::new()));
+        }
+        theirs.check()?;
+        if !self.has_host_keys() && !theirs.has_eras() {
+            // The cluster has given up its host keys, and Weave Net may have joined.
+            let theirs = ours.with_our_eras(theirs);
+            return Ok((ours, Cow::Owned(theirs), Vec::new()));
+        }
+        let overruled = match policy {
+            MergePolicy::KeepOwned(recent) => ours.defend_eras(theirs, recent),
+            _ => Vec::new(),
+        };
+        let (ours, theirs) = ours.in_latest_eras(theirs);
+        Ok((ours, Cow::Owned(theirs), overruled))
+    }
+
     /// Returns the result of merging another peer's ring into this peer's, without applying it. Fails if the rings
     /// contradict each other, or if a correction would exceed [`CORRECTION_RATE`].
     pub(super) fn try_merge(&self, out: &dyn ChannelContext, theirs: &Ring) -> Result<Merged, RingError> {
         let in_use = |range: Range| self.space.count_free(range) != range.size();
         let us = self.config.name;
         let merge_policy = self.merge_policy(out);
-        let mut ring = self.ring.clone();
-        let changed = ring.merge_with_policy(theirs, in_use, merge_policy)?;
+        let (mut ring, theirs, overruled) = self.settle_eras(theirs, merge_policy)?;
+        let has_new_era = ring.entries != self.ring.entries;
+        let changed = ring.merge_with_policy(&theirs, in_use, merge_policy)? || has_new_era;
         let given = theirs.entries.iter().filter(|e| changed && e.peer != us);
         let corrected: Vec<&Entry> = given
             .filter(|theirs| {
@@ -121,6 +155,7 @@ impl Allocator {
                 let is_correction = is.is_some_and(|e| e.peer == us && e.version == next);
                 is_correction && was.is_none_or(|e| e.version != next)
             })
+            .chain(&overruled)
             .collect();
         let mut corrections = self.ownership.corrections;
         match corrected.first() {
@@ -153,13 +188,19 @@ impl Allocator {
 
     /// Records that the mesh lost contact with `peer`.
     pub(super) fn on_peer_unreachable(&mut self, peer: PeerName) {
-        if peer != self.config.name && self.ring.owns(peer) {
+        if peer != self.config.name && self.ring.owns(peer) && self.knows_terms_of(peer) {
             self.ownership.unreachable.insert(peer);
         }
     }
 
+    /// Returns how long a ring owner has been unknown to the mesh.
+    pub(super) fn absent_for(&self, now: Now, peer: PeerName) -> Option<Duration> {
+        let since = self.ownership.absent.get(&peer)?;
+        Some(now.saturating_sub(*since))
+    }
+
     /// Tracks which owners become unreachable or return. Called on every tick.
-    pub(super) fn track_returning_owners(&mut self, out: &dyn ChannelContext) {
+    pub(super) fn track_owners(&mut self, out: &dyn ChannelContext) {
         let now = out.now();
         let us = self.config.name;
         let ownership = &mut self.ownership;
@@ -168,9 +209,14 @@ impl Allocator {
             ownership.allow_takeover(now + ACCEPT_AFTER_RETURN);
         }
         let owners = self.ring.owners().into_iter();
-        ownership
-            .unreachable
-            .extend(owners.filter(|p| *p != us && !out.is_known(*p)));
+        let absent = owners.filter(|p| *p != us && !out.is_known(*p));
+        let earlier = std::mem::take(&mut ownership.absent);
+        for peer in absent {
+            ownership.unreachable.insert(peer);
+            ownership
+                .absent
+                .insert(peer, earlier.get(&peer).copied().unwrap_or(now));
+        }
         if now >= ownership.recent_until {
             ownership.recent.clear();
         }

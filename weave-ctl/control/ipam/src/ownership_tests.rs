@@ -62,6 +62,8 @@ fn a_peer_that_claims_all_ranges_gets_none() {
             peer: peer(LIAR),
             version,
             free: 0,
+            era: 0,
+            lessor: None,
         };
         let ring = Ring {
             peer: peer(LIAR),
@@ -124,6 +126,8 @@ fn wrong_ring(net: &Net, rng: &mut SmallRng) -> Ring {
             ring.entries.insert(
                 at,
                 Entry {
+                    era: 0,
+                    lessor: None,
                     token,
                     peer,
                     version,

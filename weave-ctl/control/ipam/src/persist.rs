@@ -243,6 +243,8 @@ mod tests {
                     peer: name(peer),
                     version,
                     free: 0,
+                    era: 0,
+                    lessor: None,
                 })
                 .collect();
             let record = |n: u64, addr| OwnedRecord {

@@ -23,7 +23,7 @@ impl Allocator {
             gossip: take(&mut self.gossip),
             conflicts: take(&mut self.conflicts),
             removals: take(&mut self.removals),
-            reclaim: take(&mut self.reclaim),
+            leases: take(&mut self.leases),
             lifecycle: Lifecycle {
                 read_only: self.lifecycle.read_only,
                 had_ring: self.lifecycle.had_ring,

@@ -152,7 +152,24 @@ impl Allocator {
         Ok(Some(peer))
     }
 
-    pub(super) fn on_removal_intent(&mut self, out: &dyn ChannelContext, by: PeerName, peer: PeerName) {
+    /// Handles a message of the takeover channel.
+    pub fn on_takeover_message(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        from: PeerName,
+        message: TakeoverMessage,
+    ) {
+        match message {
+            TakeoverMessage::Intend { peer } => self.on_removal_intent(out, from, peer),
+            TakeoverMessage::Object { peer } => self.on_objection(from, peer),
+            TakeoverMessage::InUse { addresses } => self.on_addresses(out.now(), from, addresses),
+            // Handled by the daemon, which stops connecting to the peer.
+            TakeoverMessage::Left { .. } => {}
+        }
+        self.finish();
+    }
+
+    fn on_removal_intent(&mut self, out: &dyn ChannelContext, by: PeerName, peer: PeerName) {
         let us = self.config.name;
         if by == us {
             return;
@@ -173,12 +190,10 @@ impl Allocator {
         } else if ours {
             self.on_objection(by, peer);
         }
-        // A takeover by an administrator has priority over an automatic one.
-        self.reclaim.cancel_proposal(peer);
     }
 
     /// Abandons this peer's takeover of `peer` in favour of the one by the peer `by`.
-    pub(super) fn on_objection(&mut self, by: PeerName, peer: PeerName) {
+    fn on_objection(&mut self, by: PeerName, peer: PeerName) {
         for removal in self.removals.take(|r| r.peer == peer) {
             let error = IpamError::TakenOverBy(self.full_name(peer), self.full_name(by));
             self.outbox.fail(removal.request, error);

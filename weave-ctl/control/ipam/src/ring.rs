@@ -26,6 +26,12 @@ pub struct Entry {
     pub version: u32,
     /// Number of free addresses, as reported by the owner.
     pub free: u32,
+    /// Era of the addresses, which outranks the version (control.md 1.20); wraps around too.
+    #[serde(default)]
+    pub era: u32,
+    /// Admin that takes the addresses over when the lease of their ephemeral owner has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lessor: Option<PeerName>,
 }
 
 /// One peer's copy of the replicated ring.
@@ -216,8 +222,12 @@ impl Ring {
     /// Returns the owner of `addr`; `None` if the ring is empty.
     #[must_use]
     pub fn owner(&self, addr: Address) -> Option<PeerName> {
-        let index = self.index_covering(addr)?;
-        self.entries.get(index).map(|e| e.peer)
+        self.covering(addr).map(|e| e.peer)
+    }
+
+    /// Returns the entry that covers `addr`; `None` if the ring is empty.
+    pub(super) fn covering(&self, addr: Address) -> Option<&Entry> {
+        self.entries.get(self.index_covering(addr)?)
     }
 
     /// Returns the entry that starts at `token`.
@@ -277,7 +287,8 @@ impl Ring {
             return;
         };
         if peers.len() == 1 || part.size() <= 1 {
-            return self.insert(part.start, first, part.size());
+            self.insert(part.start, first, part.size());
+            return;
         }
         let middle = part.start + part.size() / 2;
         let (left, right) = peers.split_at(peers.len() / 2);
@@ -292,6 +303,7 @@ impl Ring {
             return;
         };
         let after_prev = self.next_token(prev);
+        let lessor = self.covering(end - 1).and_then(|e| e.lessor);
         let free = self.distance(start, after_prev).min(range.size());
         if let Some(entry) = self.entries.get_mut(prev).filter(|e| e.token == start) {
             entry.change(to, free);
@@ -318,19 +330,21 @@ impl Ring {
             end
         };
         if self.entry(rest).is_none() {
-            self.insert(rest, self.peer, self.distance(rest, self.token_after(rest)));
+            let free = self.distance(rest, self.token_after(rest));
+            self.insert(rest, self.peer, free).lessor = lessor;
         }
     }
 
-    fn insert(&mut self, token: Address, peer: PeerName, free: u32) {
+    fn insert(&mut self, token: Address, peer: PeerName, free: u32) -> &mut Entry {
         let at = self.entries.partition_point(|e| e.token < token);
-        let entry = Entry {
-            token,
-            peer,
-            version: 0,
-            free,
-        };
+        let mut entry = Entry::new(token, peer, 0, free);
+        // An earlier era may have had this token. Neighbours that still have it compare only the versions.
+        if let Some(split) = self.covering(token).filter(|split| split.era != 0) {
+            entry.era = split.era;
+            entry.version = split.version;
+        }
         self.entries.insert(at, entry);
+        &mut self.entries[at]
     }
 
     /// Assigns all ranges of `from` to `to` and returns them. Used for takeovers.
@@ -367,6 +381,19 @@ impl Ring {
 }
 
 impl Entry {
+    /// Returns an entry as Weave Net has them: in the first era, and without a lessor.
+    #[must_use]
+    pub fn new(token: Address, peer: PeerName, version: u32, free: u32) -> Self {
+        Self {
+            token,
+            peer,
+            version,
+            free,
+            era: 0,
+            lessor: None,
+        }
+    }
+
     pub(super) fn change(&mut self, peer: PeerName, free: u32) {
         self.peer = peer;
         self.version = self.version.wrapping_add(1);

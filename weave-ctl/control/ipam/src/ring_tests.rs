@@ -27,6 +27,8 @@ fn entry(token: Address, owner: u64, version: u32, free: u32) -> Entry {
         peer,
         version,
         free,
+        era: 0,
+        lessor: None,
     }
 }
 

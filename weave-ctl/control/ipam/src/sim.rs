@@ -14,6 +14,7 @@ use weave_types::address::{Address, Cidr};
 use weave_types::name::PeerName;
 
 use super::allocator::{Allocator, Changes, Config, Persisted};
+use super::blocks::Needs;
 use super::mode::InitMode;
 use super::operations::{ClaimOptions, IpamError, Reply, RequestId};
 use super::ring::Entry;
@@ -38,6 +39,8 @@ pub(super) struct FakeContext {
     pub(crate) now: Now,
     pub(crate) known: BTreeSet<PeerName>,
     pub(crate) targets: usize,
+    /// Whether the allocator takes all other peers for Weave Net.
+    pub(crate) is_weave_net: bool,
     pub(crate) neighbour: Option<Neighbour>,
     pub(crate) sent: Vec<Sent>,
 }
@@ -51,6 +54,9 @@ impl ChannelContext for FakeContext {
     }
     fn is_known(&self, peer: PeerName) -> bool {
         self.known.contains(&peer)
+    }
+    fn is_weave_net(&self, _: PeerName) -> bool {
+        self.is_weave_net
     }
     fn nickname(&self, _: PeerName) -> Option<String> {
         None
@@ -156,8 +162,8 @@ struct World {
     /// Probability that new partitions are drawn when `random_event` picks that case.
     split: f64,
     replies_received: usize,
-    /// `--reclaim-after` of all peers.
-    reclaim_after: Option<Duration>,
+    /// Whether the peers have host keys, and so join their entries.
+    has_keys: bool,
 }
 
 impl World {
@@ -218,7 +224,7 @@ impl World {
             crash: 0.004,
             split: 0.3,
             replies_received: 0,
-            reclaim_after: None,
+            has_keys: seed % 2 == 1,
         };
         for n in 0..count {
             world.start(n);
@@ -228,6 +234,7 @@ impl World {
 
     fn start(&mut self, n: usize) {
         let uid = self.rng.random();
+        let hosts = (0..self.nodes.len()).map(|n| (peer(n), None)).collect();
         let node = &mut self.nodes[n];
         if node.state != NodeState::Down {
             return;
@@ -241,7 +248,9 @@ impl World {
         let persisted: Option<Persisted> = serde_json::from_slice(&disk).unwrap();
         assert_eq!(persisted, node.disk);
         let mut allocator = Allocator::new(config, persisted);
-        allocator.set_reclaim_after(self.reclaim_after);
+        if self.has_keys {
+            allocator.set_hosts(hosts);
+        }
         node.allocator = Some(allocator);
         node.state = NodeState::Up;
         self.step(n, |_, _| Ok(()));
@@ -296,11 +305,7 @@ impl World {
         if let Some(conflict) = allocator.conflicts().next() {
             panic!("seed {seed}: {n} in conflict: {}", conflict.text);
         }
-        let may_lose = self.reclaim_after.is_some();
-        assert!(
-            may_lose || allocator.orphans().is_empty(),
-            "seed {seed}: {n} lost addresses"
-        );
+        assert!(allocator.orphans().is_empty(), "seed {seed}: {n} lost addresses");
         let messages = allocator.take_takeover_messages();
         let changes = allocator.take_changes();
         let replies = allocator.take_replies();
@@ -518,6 +523,7 @@ impl World {
         self.retry_disk(n);
         self.step(n, |allocator, out| {
             allocator.tick(out);
+            allocator.balance(out, &Needs::default());
             Ok(())
         });
     }
@@ -738,75 +744,4 @@ fn exhausted_space_causes_no_message_storm() {
         deliveries <= 6 * nodes * nodes,
         "{deliveries} messages in 5 s among {nodes}"
     );
-}
-
-impl World {
-    /// Simulates `seconds` of normal operation with occasional allocations.
-    fn run_for(&mut self, seconds: u64) {
-        for _ in 0..seconds / 5 {
-            self.now += Duration::from_secs(5);
-            for n in self.up() {
-                self.tick(n);
-                self.send_state(n, Kind::Gossip);
-                if self.rng.random_bool(0.1) {
-                    let id = format!("c{n}.{}", self.rng.random_range(0..12));
-                    self.request(n, Request::Allocate(id));
-                }
-            }
-            while !self.in_flight.is_empty() {
-                let index = self.rng.random_range(0..self.in_flight.len());
-                self.deliver(index);
-            }
-        }
-    }
-}
-
-/// Peers are unreachable for so long that the others take over their space. After their return, no address is
-/// in use twice, and each container has its address.
-#[test]
-fn returning_peers_recover_reclaimed_addresses() {
-    let mut reclaimed = 0;
-    for seed in 0..40 {
-        let mut world = World::build(seed, 5, InitKind::Count, "10.2.0.0/22");
-        world.chaos = false;
-        world.reclaim_after = Some(Duration::from_secs(60));
-        for n in 0..5 {
-            let node = world.nodes[n].allocator.as_mut().unwrap();
-            node.set_reclaim_after(world.reclaim_after);
-            world.request(n, Request::Allocate(format!("c{n}.0")));
-        }
-        world.run_for(20);
-        let away = world.rng.random_range(1..=2);
-        for n in 0..away {
-            let n = (n + seed as usize) % 5;
-            world.nodes[n].group = 1;
-        }
-        let seconds = world.rng.random_range(20..250);
-        world.run_for(seconds);
-        if world.rng.random_bool(0.3) {
-            let n = world.rng.random_range(0..5);
-            world.stop(n, NodeState::Down);
-        }
-        for node in &world.nodes {
-            let owners = node.allocator.as_ref().map(|a| a.ring().owners().len());
-            reclaimed += usize::from(owners.is_some_and(|count| count < 5));
-        }
-        world.converge("after the return");
-        world.run_for(60);
-        world.converge("a minute later");
-        for n in 0..5 {
-            let allocator = world.nodes[n].allocator.as_ref().unwrap();
-            assert!(
-                allocator.orphans().is_empty(),
-                "seed {seed}: {n} waits for {:?}",
-                allocator.orphans()
-            );
-            assert!(
-                allocator.orphans.lost.is_empty(),
-                "seed {seed}: {n} lost {:?}",
-                allocator.orphans.lost
-            );
-        }
-    }
-    assert!(reclaimed > 20, "hardly anything was reclaimed: {reclaimed}");
 }

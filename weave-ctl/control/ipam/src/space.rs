@@ -131,13 +131,6 @@ impl Space {
         Some(addr)
     }
 
-    /// Allocates the highest free address in `range`.
-    pub(crate) fn allocate_last(&mut self, range: Range) -> Option<Address> {
-        let addr = self.free.overlapping(range).last()?.end - 1;
-        self.move_to_used(addr);
-        Some(addr)
-    }
-
     /// Allocates the address `addr`.
     pub(crate) fn claim(&mut self, addr: Address) -> Result<(), SpaceError> {
         if !self.free.contains(addr) {
@@ -182,10 +175,32 @@ impl Space {
         if chosen.size() > free / 2 {
             chosen.start += chosen.size() / 2;
         }
-        self.free.remove(chosen);
-        self.all.remove(chosen);
-        self.counts = Counts::default();
+        self.remove(chosen);
         Some(chosen)
+    }
+
+    /// Like [`Self::donate`], for a peer that asks for `count` addresses. The block is the highest CIDR-aligned one of that
+    /// size. It is smaller if there is none, or it would take more than half of the free addresses.
+    pub(crate) fn donate_block(&mut self, range: Range, count: u32) -> Option<Range> {
+        let chunks = Vec::from_iter(self.free.overlapping(range));
+        let largest = count.min(self.free.count(range) / 2).max(1).ilog2();
+        let mut sizes = (0..=largest).rev().map(|log| 1 << log);
+        let chosen = sizes.find_map(|size: u32| {
+            chunks.iter().rev().find_map(|chunk| {
+                let end = chunk.end - chunk.end % size;
+                let start = end.checked_sub(size).filter(|start| *start >= chunk.start)?;
+                Some(span(start, end))
+            })
+        })?;
+        self.remove(chosen);
+        Some(chosen)
+    }
+
+    /// Removes free addresses, which go to another peer.
+    pub(crate) fn remove(&mut self, range: Range) {
+        self.free.remove(range);
+        self.all.remove(range);
+        self.counts = Counts::default();
     }
 
     /// Adds the addresses of `owned` that are not known yet, as free ones. Removes nothing.
@@ -213,6 +228,12 @@ impl Space {
     #[must_use]
     pub(crate) fn count_free(&self, range: Range) -> u32 {
         self.free.count(range)
+    }
+
+    /// Returns the number of addresses in use in `range`.
+    #[must_use]
+    pub(crate) fn count_used(&self, range: Range) -> u32 {
+        self.used.count(range)
     }
 
     /// Returns the same as [`Space::count_free`], cached for ranges that are queried after each operation.

@@ -88,7 +88,6 @@ impl Allocator {
             pending_claims: claims.collect(),
             pending_allocates: allocates.map(|a| format!("{} {}", a.id, a.subnet)).collect(),
             pending_seconds: self.pending.allocates_since.map(waited).filter(|s| *s > 0),
-            reclaim_after_seconds: self.reclaim.after.map(|after| after.as_secs()),
             unconfirmed_heir: self.lifecycle.heir.map(|heir| self.full_name(heir)),
             can_create_ring: self.can_create_ring(out),
             withheld: self.is_paused(),

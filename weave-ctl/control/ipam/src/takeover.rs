@@ -9,14 +9,31 @@ use weave_types::name::PeerName;
 use super::allocator::Allocator;
 use super::gossip::broadcast;
 use super::message::Unicast;
+use super::ring::TAKEOVER_VERSION_STEP;
 use super::takeover_channel::TakeoverMessage;
 
 impl Allocator {
+    /// Assigns all ranges of `from` to `to`, and returns them.
+    fn transfer(&mut self, from: PeerName, to: PeerName) -> Vec<Range> {
+        let lessor = self.lessor_of(to);
+        // A new era also outranks whatever the former owner has done to its ranges while it was cut off.
+        let eras = if self.has_host_keys() {
+            TAKEOVER_VERSION_STEP
+        } else {
+            0
+        };
+        for entry in self.ring.entries.iter_mut().filter(|e| e.peer == from) {
+            entry.lessor = lessor;
+            entry.era = entry.era.wrapping_add(eras);
+        }
+        self.ring.transfer(from, to)
+    }
+
     /// Takes over all ranges of `peer`. Returns the number of free addresses gained.
     pub(super) fn take_over(&mut self, out: &mut dyn ChannelContext, peer: PeerName) -> u32 {
         let us = self.config.name;
         let before = self.space.total_free();
-        let moved = self.ring.transfer(peer, us);
+        let moved = self.transfer(peer, us);
         if moved.is_empty() {
             return 0;
         }
@@ -72,7 +89,7 @@ impl Allocator {
         let Some(successor) = self.successor(out) else {
             return;
         };
-        if self.ring.transfer(us, successor).is_empty() {
+        if self.transfer(us, successor).is_empty() {
             return;
         }
         // Addresses inside the allocation range now belong to the successor.
@@ -85,10 +102,20 @@ impl Allocator {
 
     fn successor(&self, out: &dyn ChannelContext) -> Option<PeerName> {
         let us = self.config.name;
-        let named = || self.peers.nicknames.keys().copied().filter(|p| *p != us);
-        let known = self.ring.successor(|p| out.is_known(p));
+        if self.is_ephemeral() {
+            return self.lessor();
+        }
+        let is_permanent = |p: PeerName| self.knows_terms_of(p) && self.lessor_of(p).is_none();
+        let named = || {
+            self.peers
+                .nicknames
+                .keys()
+                .copied()
+                .filter(|p| *p != us && is_permanent(*p))
+        };
+        let known = self.ring.successor(|p| out.is_known(p) && is_permanent(p));
         let newcomer = || named().find(|p| out.is_known(*p) && !self.ring.owns(*p));
-        let any = || self.ring.successor(|_| true);
+        let any = || self.ring.successor(is_permanent);
         known.or_else(newcomer).or_else(any).or_else(|| named().next())
     }
 }

@@ -34,15 +34,6 @@ pub enum TakeoverMessage {
         /// Peer to be taken over.
         peer: PeerName,
     },
-    /// Proposal to all peers: the sender takes over `peer`, which has been unreachable for long.
-    Ask {
-        /// Peer to be taken over.
-        peer: PeerName,
-        /// Random number that identifies the proposal.
-        number: u64,
-        /// Hash of the tokens and versions of the peer's ring entries.
-        entries: u64,
-    },
     /// Addresses in use on the sender's host, with the IDs of their containers; sent to all peers or to one.
     InUse {
         /// Address and shortened container ID.
@@ -53,13 +44,6 @@ pub enum TakeoverMessage {
     Left {
         /// Peer that has left.
         peer: PeerName,
-    },
-    /// Agreement to the proposal [`Self::Ask`].
-    Vote {
-        /// Peer to be taken over.
-        peer: PeerName,
-        /// Number of the proposal.
-        number: u64,
     },
 }
 

@@ -1,4 +1,4 @@
-//! Tests of concurrent `rmpeer` commands and of `--reclaim-after`.
+//! Tests of concurrent `rmpeer` commands.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
 use std::collections::BTreeSet;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use weave_mesh::channel::{Channel, GossipData};
 use weave_types::name::PeerName;
 
-use super::allocator_tests::{Net, format_reply};
+use super::allocator_tests::Net;
 use super::mode::InitMode;
 use super::sim::peer;
 use super::takeover_channel::{CHANNEL, TakeoverChannel, TakeoverMessage};
@@ -40,27 +40,8 @@ fn deliver_takeover_messages(net: &mut Net) {
     }
 }
 
-/// Lets `seconds` pass: every 5 s all connected peers tick and exchange their takeover messages.
-fn run_for(net: &mut Net, seconds: u64) {
-    for _ in 0..seconds / 5 {
-        net.out.now += Duration::from_secs(5);
-        for n in 0..net.allocators.len() {
-            if !net.cut_off.contains(&n) {
-                net.at(n, |a, out| a.tick(out));
-            }
-        }
-        deliver_takeover_messages(net);
-    }
-}
-
 fn owners(net: &Net, n: usize) -> BTreeSet<PeerName> {
     net.allocators[n].ring().owners()
-}
-
-fn enable_reclaim(net: &mut Net, peers: &[usize]) {
-    for n in peers {
-        net.allocators[*n].set_reclaim_after(Some(Duration::from_secs(60)));
-    }
 }
 
 #[test]
@@ -124,148 +105,6 @@ fn a_recent_takeover_is_not_repeated() {
     });
     net.allocators[1].cancel(9);
     assert_eq!(net.allocators[1].next_deadline(), None);
-}
-
-#[test]
-fn a_majority_reclaims_the_space_of_an_absent_peer() {
-    let mut net = net(3);
-    enable_reclaim(&mut net, &[0, 1]);
-    run_for(&mut net, 20);
-    net.cut_off(2);
-    run_for(&mut net, 60);
-    assert_eq!(owners(&net, 0).len(), 3, "too early");
-    assert_eq!(net.status(0).entries[2].unreachable_seconds, Some(55));
-    run_for(&mut net, 20);
-    assert_eq!(owners(&net, 0), [peer(0), peer(1)].into());
-    assert_eq!(owners(&net, 1), [peer(0), peer(1)].into());
-    assert_eq!(net.allocators[0].our_ranges().len(), 2);
-    // Reclaimed ranges are allocated last, and from the top.
-    let given: Vec<String> = (0..129)
-        .map(|n| net.allocate(0, &format!("c{n}"), SUBNET).unwrap())
-        .collect();
-    assert_eq!(
-        (given[0].as_str(), given[126].as_str()),
-        ("10.2.0.1/24", "10.2.0.127/24")
-    );
-    assert_eq!(given[127..], ["10.2.0.254/24", "10.2.0.253/24"]);
-}
-
-#[test]
-fn without_a_majority_of_all_owners_nothing_is_reclaimed() {
-    // The second peer does not vote, like a Weave Net peer or one without the option.
-    let mut three = net(3);
-    enable_reclaim(&mut three, &[0]);
-    three.cut_off(2);
-    run_for(&mut three, 600);
-    assert_eq!(owners(&three, 0).len(), 3);
-    // Two of four are not a majority.
-    let mut four = net(4);
-    enable_reclaim(&mut four, &[0, 1]);
-    four.cut_off(2);
-    four.cut_off(3);
-    run_for(&mut four, 600);
-    assert_eq!(owners(&four, 0).len(), 4);
-    // The peer returns before the time is over.
-    let mut short = net(3);
-    enable_reclaim(&mut short, &[0, 1]);
-    for _ in 0..5 {
-        short.cut_off(2);
-        run_for(&mut short, 50);
-        short.cut_off.clear();
-        short.out.known.insert(peer(2));
-        run_for(&mut short, 5);
-    }
-    assert_eq!(owners(&short, 0).len(), 3);
-}
-
-/// Two peers propose at once, because one does not receive the other's proposal. The votes arrive in any
-/// order.
-#[test]
-fn of_two_proposers_at_most_one_takes_over() {
-    for order in 0..4 {
-        let mut net = net(5);
-        enable_reclaim(&mut net, &[0, 1, 2, 3]);
-        net.cut_off(4);
-        // The proposal of the first peer is lost; the second one proposes ten seconds later.
-        for _ in 0..17 {
-            net.out.now += Duration::from_secs(5);
-            for n in 0..4 {
-                net.allocators[n].tick(&mut net.out);
-            }
-            net.out.sent.clear();
-        }
-        let proposals: Vec<TakeoverMessage> = (0..2)
-            .map(|n| net.allocators[n].take_takeover_messages().pop().unwrap().1)
-            .collect();
-        assert!(
-            proposals.iter().all(|a| matches!(a, TakeoverMessage::Ask { .. })),
-            "{proposals:?}"
-        );
-        let mut votes = Vec::new();
-        for voter in [2, 3] {
-            let first = (order >> (voter - 2)) & 1;
-            for by in [first, 1 - first] {
-                let proposal = proposals[by].clone();
-                net.at(voter, |a, out| a.on_takeover_message(out, peer(by), proposal));
-            }
-            votes.extend(
-                net.allocators[voter]
-                    .take_takeover_messages()
-                    .into_iter()
-                    .map(|(to, vote)| (voter, to.unwrap(), vote)),
-            );
-        }
-        assert_eq!(votes.len(), 2, "one vote each");
-        for (voter, to, vote) in votes {
-            let to = to.as_u64() as usize - 1;
-            let mut out = super::sim::FakeContext {
-                now: net.out.now,
-                known: net.out.known.clone(),
-                ..Default::default()
-            };
-            net.allocators[to].on_takeover_message(&mut out, peer(voter), vote);
-        }
-        let takeovers = (0..2).filter(|n| !owners(&net, *n).contains(&peer(4))).count();
-        let agreed = order == 0 || order == 3;
-        assert_eq!(takeovers, usize::from(agreed), "order {order}");
-    }
-}
-
-/// A peer whose space may be taken over allocates no new addresses.
-#[test]
-fn allocation_is_paused_without_contact_to_a_majority() {
-    let mut net = net(3);
-    enable_reclaim(&mut net, &[0]);
-    // After the start, the length of the absence is unknown.
-    assert_eq!(net.allocate(0, "a", SUBNET), None);
-    net.allocators[0].cancel(1);
-    run_for(&mut net, 20);
-    assert_eq!(net.allocate(0, "a", SUBNET).unwrap(), "10.2.0.1/24");
-    net.out.known = [peer(0)].into();
-    run_for(&mut net, 25);
-    assert_eq!(net.allocate(0, "b", SUBNET).unwrap(), "10.2.0.2/24");
-    run_for(&mut net, 5);
-    assert_eq!(net.allocate(0, "c", SUBNET), None);
-    assert_eq!(net.allocate(0, "a", SUBNET).unwrap(), "10.2.0.1/24", "as before");
-    assert_eq!(net.claim(0, "d", "10.2.0.9/24"), None);
-    assert!(net.status(0).withheld);
-    net.allocators[0].cancel(2);
-    net.out.known = [peer(0), peer(1)].into();
-    run_for(&mut net, 40);
-    assert!(
-        net.status(0).withheld,
-        "decisions of the other peers may not have arrived"
-    );
-    run_for(&mut net, 5);
-    let answers = net.allocators[0].take_replies();
-    assert_eq!(
-        answers
-            .into_iter()
-            .map(|(_, r)| format_reply(r))
-            .collect::<Vec<_>>(),
-        ["10.2.0.3/24"]
-    );
-    assert!(!net.status(0).withheld);
 }
 
 #[test]

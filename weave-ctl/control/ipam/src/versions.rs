@@ -10,6 +10,7 @@
 //! ```text
 //! number of owners | for each: name (6 bytes), nickname
 //! number of entries | for each: token (4 bytes), index of the owner, version, free count
+//! if any has an era or a lessor, for each: size, era, lessor
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,7 @@ use weave_types::address::Address;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
+use super::eras::{is_later, read_extension};
 use super::message::MAX_NICKNAME;
 use super::ring::{Entry, MAX_ENTRIES, Ring};
 
@@ -35,7 +37,7 @@ pub(super) struct Announced(Versions);
 fn record_version(entry: &Entry) -> Version {
     Version {
         number: entry.version.into(),
-        tag: mix(entry.peer.as_u64() << 16 ^ u64::from(entry.free)) as u32,
+        tag: mix(entry.peer.as_u64() << 16 ^ u64::from(entry.free) ^ u64::from(entry.era) << 32) as u32,
     }
 }
 
@@ -102,7 +104,9 @@ impl Reconcile for Allocator {
         let wanted = std::mem::take(wanted);
         let entries = self.ring.entries.iter().copied();
         let entries = Vec::from_iter(entries.filter(|e| wanted.contains_key(&e.token.into())));
-        encode(&entries, &self.peers.nicknames)
+        let mut payload = encode(&entries, &self.peers.nicknames);
+        self.ring.write_extension(&entries, &mut payload);
+        payload
     }
 
     fn apply(
@@ -111,25 +115,38 @@ impl Reconcile for Allocator {
         from: PeerName,
         payload: &[u8],
     ) -> Option<BTreeSet<u64>> {
-        let (entries, nicknames) = match decode(payload) {
+        let (entries, nicknames, ends) = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {
                 tracing::warn!(%error, peer = %from, "ignoring invalid ring entries");
                 return Some(BTreeSet::new());
             }
         };
-        let theirs = Ring {
+        let mut theirs = Ring {
             range: self.ring.range,
             peer: from,
             entries,
             seeds: self.ring.seeds.clone(),
         };
+        theirs.check().ok()?;
+        // The neighbour takes such an entry for the newer one, and so would never ask for this peer's.
+        let is_superseded = |entry: &Entry| {
+            let ours = self.ring.entry(entry.token);
+            ours.is_some_and(|ours| is_later(ours.era, entry.era) && !is_later(ours.version, entry.version))
+        };
+        let needs_state = theirs.entries.iter().any(is_superseded);
+        if theirs.has_eras() {
+            theirs = self.ring.completing(&theirs, &ends);
+        }
         if self.try_merge(out, &theirs).is_err() {
             return None;
         }
         let before = ring_versions(&self.ring);
         self.learn_nicknames(nicknames);
         self.on_ring(out, &theirs);
+        if needs_state {
+            self.send_state(out, from);
+        }
         self.gossip.initial_sync.mark_synchronised(from);
         self.finish();
         let changed = changed_keys(&before, &ring_versions(&self.ring));
@@ -170,7 +187,8 @@ fn encode(entries: &[Entry], nicknames: &BTreeMap<PeerName, String>) -> Vec<u8> 
     out.0
 }
 
-type Decoded = (Vec<Entry>, BTreeMap<PeerName, String>);
+/// Entries, nicknames of their owners, and the ends of the entries if they have eras.
+type Decoded = (Vec<Entry>, BTreeMap<PeerName, String>, Vec<Address>);
 
 fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
     let mut input = Reader(payload);
@@ -198,10 +216,12 @@ fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
             peer: *owner.ok_or(WireError::OutOfRange("owner"))?,
             version: uint(input.uint()?)?,
             free: uint(input.uint()?)?,
+            era: 0,
+            lessor: None,
         });
     }
-    input.end()?;
-    Ok((entries, nicknames))
+    let ends = read_extension(input, &mut entries)?;
+    Ok((entries, nicknames, ends))
 }
 
 #[cfg(test)]
@@ -258,7 +278,7 @@ mod tests {
         let lacks =
             |e: &&Entry| record_version(e).is_newer_than(has.get(&e.token.into()).copied(), u32::MAX.into());
         let entries: Vec<Entry> = of.entries.iter().filter(lacks).copied().collect();
-        let (entries, _) = decode(&encode(&entries, &BTreeMap::new())).unwrap();
+        let (entries, ..) = decode(&encode(&entries, &BTreeMap::new())).unwrap();
         Ring {
             entries,
             ..of.clone()
@@ -301,7 +321,7 @@ mod tests {
             let mut bytes = encode(&entries, &nicknames);
             // Encoding keeps only the nicknames of owners.
             nicknames.retain(|name, _| entries.iter().any(|entry| entry.peer == *name));
-            prop_assert_eq!(decode(&bytes).unwrap(), (entries, nicknames));
+            prop_assert_eq!(decode(&bytes).unwrap(), (entries, nicknames, Vec::new()));
             let at = at.index(bytes.len());
             bytes[at] = byte;
             let _ = decode(&bytes);
@@ -312,12 +332,7 @@ mod tests {
     /// control.md A.1.
     #[test]
     fn vectors_of_the_specification() {
-        let entry = |token, owner, version, free| Entry {
-            token,
-            peer: peer(owner),
-            version,
-            free,
-        };
+        let entry = |token, owner, version, free| Entry::new(token, peer(owner), version, free);
         let entries = [entry(0x0a20_0000, 0, 0, 524_288), entry(0x0a28_0000, 1, 3, 100)];
         let nicknames = [(peer(0), "one".to_owned()), (peer(1), "two".to_owned())];
         let bytes = encode(&entries, &BTreeMap::from(nicknames));

@@ -57,6 +57,7 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
         (
             1,
             Statement::Admit {
+                ephemeral: None,
                 key: second,
                 host: applicant(2),
                 admin: true,

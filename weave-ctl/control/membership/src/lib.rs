@@ -22,6 +22,7 @@
 
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod lease;
 pub mod passwords;
 pub mod roster;
 pub mod tls;

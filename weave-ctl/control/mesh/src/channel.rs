@@ -75,6 +75,10 @@ pub trait ChannelContext {
     fn unix_now(&self) -> i64;
     /// Returns whether the topology contains the peer. This is always true for the local peer.
     fn is_known(&self, peer: PeerName) -> bool;
+    /// Returns whether the peer is a neighbour that runs Weave Net.
+    fn is_weave_net(&self, _peer: PeerName) -> bool {
+        false
+    }
     /// Nickname from the topology.
     fn nickname(&self, peer: PeerName) -> Option<String>;
     /// Number of peers named by the user that may still be dialled (control.md 1.11 "Quorum").

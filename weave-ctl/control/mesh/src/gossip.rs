@@ -93,6 +93,9 @@ impl ChannelContext for MeshContext<'_> {
     fn is_known(&self, peer: PeerName) -> bool {
         self.mesh.peers.get(peer).is_some()
     }
+    fn is_weave_net(&self, peer: PeerName) -> bool {
+        self.mesh.is_weave_net(peer)
+    }
     fn nickname(&self, peer: PeerName) -> Option<String> {
         self.mesh.peers.get(peer).map(|p| p.nickname.clone())
     }

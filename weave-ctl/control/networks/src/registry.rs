@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_ipam::allocator::Allocator;
+use weave_ipam::blocks::Needs;
 use weave_ipam::operations::RequestId;
 use weave_ipam::ring::Ring;
 use weave_mesh::channel::{Channel, ChannelContext};
@@ -19,8 +20,7 @@ use crate::channel::{Message, Record, Records};
 use crate::holds::Holds;
 use crate::pool::{Pool, Subnets, is_subnet_of};
 use crate::requests::{Answer, RETRY_INTERVAL, Request, Requests};
-use crate::reserve::Reserve;
-use crate::{NetworkError, table};
+use crate::{NetworkError, reserve, table};
 
 /// Time after a change of the topology in which no network is created, because its record may be on the way.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
@@ -97,7 +97,6 @@ pub struct Registry {
     holds: Holds,
     requests: Requests,
     arbiter: Arbiter,
-    reserve: Reserve,
     table: Arc<Networks>,
     taken: Arc<Subnets>,
     /// Whether [`Self::take_table`] has yet to return the table.
@@ -118,7 +117,6 @@ impl Registry {
             config,
             requests: Requests::default(),
             arbiter: Arbiter::default(),
-            reserve: Reserve::default(),
             table: Arc::default(),
             taken: Arc::default(),
             is_table_new: true,
@@ -224,9 +222,9 @@ impl Registry {
         self.poll_at
     }
 
-    /// Brings this host's record and the table up to date, and serves requests and proposals. Returns the space to ask
-    /// for, each as the donor and a subnet.
-    pub fn poll(&mut self, out: &mut dyn ChannelContext, allocator: &Allocator) -> Vec<(PeerName, Cidr)> {
+    /// Brings this host's record and the table up to date, and serves requests and proposals. Returns the space that
+    /// this host wants.
+    pub fn poll(&mut self, out: &mut dyn ChannelContext, allocator: &Allocator) -> Needs {
         let now = out.now();
         self.records.set_owners(out, allocator.ring().owners());
         self.recover(now, allocator);
@@ -244,7 +242,7 @@ impl Registry {
         let retry_at = self.has_requests().then_some(now + RETRY_INTERVAL);
         self.poll_at = retry_at.into_iter().chain(self.holds.next_deadline()).min();
         let view = self.view(now, allocator);
-        self.reserve.plan(out, &view, allocator)
+        reserve::needs(out, &view, allocator)
     }
 
     fn view<'a>(&self, now: Now, allocator: &'a Allocator) -> View<'a> {

@@ -1,13 +1,11 @@
 //! Address space that this host asks for before it needs it, so that it can do without the others (control.md 11.4).
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use weave_ipam::allocator::Allocator;
-use weave_ipam::ring::Ring;
+use weave_ipam::blocks::Needs;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::mix;
-use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 use weave_types::network::{Entry, State};
@@ -15,93 +13,55 @@ use weave_types::network::{Entry, State};
 use crate::pool::Pool;
 use crate::registry::View;
 
-/// Number of hosts that keep addresses of a network without using it, on average. Each share takes two ring entries.
+/// Number of hosts that keep addresses of a network without using it, on average.
 const KEEPERS: u64 = 8;
-/// Number of free addresses that a host must have to be asked for some. Without it, hosts would trade the last ones.
-const MIN_FREE: u32 = 8;
+/// Number of hosts that keep slots, on average.
+const SLOT_KEEPERS: u64 = 32;
 /// Logarithm of the most slots that are asked for. The donor keeps half of them.
-const MAX_SLOTS_LOG: u8 = 6;
-/// First and longest delay before a request is repeated.
-const FIRST_DELAY: Duration = Duration::from_secs(1);
-const MAX_DELAY: Duration = Duration::from_secs(300);
+const MAX_SLOTS_LOG: u8 = 3;
 
-/// Requests for space that have not been met yet.
-#[derive(Default)]
-pub(crate) struct Reserve {
-    /// Time of the last request, and the delay until the next one, by donor and subnet.
-    asked: BTreeMap<(PeerName, Cidr), (Now, Duration)>,
-}
-
-impl Reserve {
-    /// Returns the requests for space to send now, each as the donor and a subnet.
-    pub(crate) fn plan(
-        &mut self,
-        out: &dyn ChannelContext,
-        view: &View<'_>,
-        allocator: &Allocator,
-    ) -> Vec<(PeerName, Cidr)> {
-        let now = out.now();
-        let earlier = std::mem::take(&mut self.asked);
-        let mut due = Vec::new();
-        for request in missing(out, view, allocator) {
-            let delay = match earlier.get(&request) {
-                Some(&(at, delay)) if now < at + delay => {
-                    self.asked.insert(request, (at, delay));
-                    continue;
-                }
-                Some(&(_, delay)) => MAX_DELAY.min(delay * 2),
-                None => FIRST_DELAY,
-            };
-            self.asked.insert(request, (now, delay));
-            due.push(request);
-        }
-        due
-    }
-}
-
-/// Returns the space that this host lacks, and that a reachable host can spare.
-fn missing(out: &dyn ChannelContext, view: &View<'_>, allocator: &Allocator) -> Vec<(PeerName, Cidr)> {
+/// Returns the space that this host wants. An ephemeral host wants it only for the networks that it uses.
+pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Allocator) -> Needs {
+    let mut needs = Needs::default();
     let Some((pool, ring)) = view.pool.zip(view.ring) else {
-        return Vec::new();
+        return needs;
     };
-    let hosts = ring.owners().len().max(1) as u64;
+    let permanent = ring.entries.iter().filter(|entry| entry.lessor.is_none());
+    let hosts = BTreeSet::from_iter(permanent.map(|entry| entry.peer))
+        .len()
+        .max(1) as u64;
+    let is_keeper = |subnet: Cidr, keepers: u64| {
+        !allocator.is_ephemeral() && mix(view.own.as_u64() ^ u64::from(subnet.addr)) % hosts < keepers
+    };
     let is_kept = |entry: &&Entry| {
-        let is_keeper = mix(view.own.as_u64() ^ u64::from(entry.network.subnet.addr)) % hosts < KEEPERS;
-        entry.state == State::Active && (is_keeper || !entry.local.is_empty())
+        entry.state == State::Active && (is_keeper(entry.network.subnet, KEEPERS) || !entry.local.is_empty())
     };
     let kept = view.table.all().iter().filter(is_kept);
-    let mut subnets = Vec::from_iter(kept.map(|entry| entry.network.subnet));
-    subnets.push(allocator.default_subnet());
-    subnets.retain(|subnet| !allocator.has_free(subnet.host_range()));
-    let shares = subnets
-        .into_iter()
-        .filter_map(|subnet| Some((donor(out, ring, subnet)?, subnet)));
-    shares.chain(missing_slots(out, view, pool)).collect()
-}
-
-/// Returns the reachable host with the largest free range in a subnet.
-fn donor(out: &dyn ChannelContext, ring: &Ring, subnet: Cidr) -> Option<PeerName> {
-    let others = ring
-        .within(subnet.range())
-        .filter(|(_, entry)| entry.peer != ring.peer && out.is_known(entry.peer));
-    let (free, peer) = others
-        .map(|(part, entry)| (entry.free.min(part.size()), entry.peer))
-        .max()?;
-    (free >= MIN_FREE).then_some(peer)
-}
-
-/// Returns the largest block of free slots that one reachable host owns, unless this host has a free slot.
-fn missing_slots(out: &dyn ChannelContext, view: &View<'_>, pool: Pool) -> Option<(PeerName, Cidr)> {
-    let free_parts = |prefix_len| pool.parts(prefix_len).filter(|part| !view.taken.overlaps(*part));
-    if free_parts(pool.slot_len()).any(|slot| view.arbiter(slot) == Some(view.own)) {
-        return None;
+    needs.subnets.extend(kept.map(|entry| entry.network.subnet));
+    needs.subnets.push(allocator.default_subnet());
+    if is_keeper(pool.0, SLOT_KEEPERS) {
+        let mut free = free_parts(view, pool, pool.slot_len());
+        match free.find(|slot| view.arbiter(*slot) == Some(view.own)) {
+            Some(slot) => needs.kept = Some(slot.range()),
+            None => needs.wanted = free_slots(out, view, pool),
+        }
     }
+    needs
+}
+
+/// Returns the parts of the pool with this prefix length in which there is no network.
+fn free_parts(view: &View<'_>, pool: Pool, prefix_len: u8) -> impl Iterator<Item = Cidr> {
+    pool.parts(prefix_len).filter(|part| !view.taken.overlaps(*part))
+}
+
+/// Returns the largest block of free slots that one reachable host owns.
+fn free_slots(out: &dyn ChannelContext, view: &View<'_>, pool: Pool) -> Option<(PeerName, Cidr)> {
     let shortest = pool
         .slot_len()
         .saturating_sub(MAX_SLOTS_LOG)
         .max(pool.0.prefix_len);
     (shortest..pool.slot_len())
-        .flat_map(free_parts)
+        .flat_map(|prefix_len| free_parts(view, pool, prefix_len))
         .find_map(|block| {
             let owner = view.arbiter(block)?;
             let is_whole = view.owners(block).all(|other| other == owner);

@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use weave_membership::passwords::{Passwords, Proofs};
-use weave_membership::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
+use weave_membership::roster::{Applicant, Credentials, Fingerprint, PublicKey, Refusal};
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::Features;
 use weave_paths::{PathCommand, PathInput};
 use weave_types::Now;
-use weave_types::address::Cidr;
+use weave_types::address::{Cidr, Range};
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
@@ -21,13 +22,15 @@ use crate::names::ZoneUpdate;
 use crate::policy::{PolicyInput, PolicyOutput};
 use crate::{Reply, Request, RequestError, RequestId, Save, SaveFailure};
 
-/// Current time on both clocks.
+/// Current time on all clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Time {
     /// Monotonic time, from any origin.
     pub now: Now,
     /// Wall clock, in Unix milliseconds. It may jump.
     pub unix_ms: u64,
+    /// Monotonic time since the machine has started, including times in which it was suspended.
+    pub since_boot: Duration,
 }
 
 impl Time {
@@ -41,8 +44,10 @@ impl Time {
 pub enum Input {
     /// A TCP connection has completed its handshake.
     Connected(Box<Handshake>),
-    /// A host wants to join, with its key and the secret of a token. Answered by [`ConnectionCommand::Joined`].
-    Applicant(ConnId, (PublicKey, Hex<16>, Applicant)),
+    /// A host wants to join, with its key and the ID of a token that it has proved to know. Answered by [`ConnectionCommand::Joined`].
+    Applicant(ConnId, (PublicKey, Fingerprint, Applicant)),
+    /// The kernel has a lease from an earlier daemon, which ends at this [`Time::since_boot`].
+    Lease(Duration),
     /// A handshake has ended in a refusal, with these records of the roster.
     Refused(Vec<String>),
     /// Event for the mesh: a received message, the end of a connection, a failed dial, the result of a lookup.
@@ -126,6 +131,8 @@ pub enum Output {
     FindAttached,
     /// The parts of the address range that this host owns have changed.
     OwnRanges(Vec<Cidr>),
+    /// The addresses that this host may use have changed. The first flush also has this output.
+    AddressUse(AddressUse),
     /// The addresses of the peers that the operator has given have changed.
     GivenPeers(Vec<SocketAddr>),
     /// The multicast groups that the neighbours need have changed.
@@ -134,6 +141,17 @@ pub enum Output {
     Unicast(PeerName, Vec<u8>),
     /// This host has taken another peer name. The node has to be stopped, and a new one created from the saved state.
     Renamed,
+}
+
+/// Addresses that a host and its containers may use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AddressUse {
+    /// All, as the host is permanent.
+    Unlimited,
+    /// Of the allocation range only `ranges`, and none after the [`Time::since_boot`] `until`.
+    Leased { until: Duration, ranges: Vec<Range> },
+    /// None, as the host is ephemeral and has no lease.
+    Forbidden,
 }
 
 /// Command about TCP control connections.

@@ -28,7 +28,9 @@ mod send_quota;
 pub mod trust;
 pub mod unicast;
 
-pub use events::{ConnectionCommand, ContainerLife, Handshake, HandshakeConfig, Input, Output, Time};
+pub use events::{
+    AddressUse, ConnectionCommand, ContainerLife, Handshake, HandshakeConfig, Input, Output, Time,
+};
 pub use identity::PeerIdentity;
 pub use node::{AddressConfig, Config, Node};
 pub use report::{Detail, NodeReport, ReportedPath};

@@ -14,6 +14,7 @@ mod commit;
 mod connections;
 mod handshake_config;
 pub(crate) mod indirect;
+mod leases;
 mod members;
 mod networks;
 mod requests;
@@ -108,8 +109,6 @@ pub struct AddressConfig {
     pub default_subnet: Cidr,
     /// Method by which the first address ring is created.
     pub init: InitMode,
-    /// Time after which a majority of peers reclaims the addresses of an unreachable peer; `None` for never.
-    pub reclaim_after: Option<Duration>,
 }
 
 /// Stage in the life of a node.
@@ -140,6 +139,7 @@ pub struct Node {
     links: Links,
     keyring: Keyring,
     effects: members::Effects,
+    leases: leases::Leases,
     saving: Saving,
     /// Output that waits for changes of the allocator which are not being saved yet.
     held: Held,
@@ -198,14 +198,17 @@ impl Node {
                 uid,
                 allocation_range: addresses.range,
                 default_subnet: addresses.default_subnet,
-                mode: addresses.init.clone(),
+                mode: match &addresses.init {
+                    // An ephemeral host takes no share of the first division.
+                    InitMode::Consensus(_) if config.host_key.is_ephemeral() => InitMode::Observer,
+                    mode => mode.clone(),
+                },
                 seed: rng.random(),
             };
             let mut allocator = Allocator::new(settings, saved.addresses.clone());
             if identity.had_ring {
                 allocator.set_had_ring();
             }
-            allocator.set_reclaim_after(addresses.reclaim_after);
             Addresses::new(allocator, addresses.range)
         });
         let domain = config.domain.as_ref();
@@ -254,6 +257,7 @@ impl Node {
             gossip,
             links: Links::default(),
             effects: members::Effects::default(),
+            leases: leases::Leases::new(uid),
             saving,
             held: Held::default(),
             given_peers: Vec::new(),
@@ -336,6 +340,7 @@ impl Node {
             _ if matches!(self.stage, Stage::Stopped) => {}
             Input::Connected(handshake) => self.on_connected(time, *handshake),
             Input::Applicant(conn, applicant) => self.on_applicant(time, conn, applicant),
+            Input::Lease(until) => self.leases.lessee.inherit(until),
             Input::Refused(records) => drop(self.gossip.parts.trust.add(&records)),
             Input::Mesh(input) => {
                 match &input {
@@ -398,6 +403,7 @@ impl Node {
     /// first, then the DNS zone and network policy, then saves, and what may leave before them.
     pub fn flush(&mut self, time: Time) {
         if !matches!(self.stage, Stage::Stopped) {
+            self.serve_leases(time);
             self.finish_start(time);
             self.run_timers(time);
             self.follow_roster(time);
@@ -485,6 +491,7 @@ impl Node {
             self.close(time, conn, ConnectionError::other(why));
         }
         self.update_attached_addresses();
+        self.expire_leases(time);
         self.gossip.with_allocator(time, Allocator::tick);
         self.announce_own_ranges();
         self.gossip.names(time, |names, out| names.channel().tick(out));
@@ -657,6 +664,7 @@ impl Node {
 
     fn stop(&mut self, time: Time, will_restart: bool) {
         let mut open = self.gossip.parts.policy.take_waiting();
+        open.extend(self.leases.take_waiting());
         if let Some(networks) = &mut self.gossip.parts.networks {
             open.extend(networks.take_waiting());
         }

@@ -444,7 +444,7 @@ impl Policy {
     }
 
     fn tick(&mut self, context: &Context<'_>) {
-        let Time { now, unix_ms } = context.time;
+        let Time { now, unix_ms, .. } = context.time;
         self.last_tick = now;
         let may_withdraw = self.channel.records.may_administer();
         let departed = self

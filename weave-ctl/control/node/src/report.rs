@@ -65,6 +65,8 @@ pub struct ReportedPath {
 /// Parts of the node besides those that gossip.
 pub(crate) struct Sources<'a> {
     pub(crate) time: Time,
+    /// Rest of the lease of an ephemeral host.
+    pub(crate) lease_left: Duration,
     pub(crate) config: &'a Config,
     pub(crate) identity: &'a PeerIdentity,
     pub(crate) paths: &'a Paths,
@@ -78,7 +80,7 @@ impl Sources<'_> {
         let ipv6_prefix = self.config.ipv6.map(|range| range.prefix().to_string());
         let ipam = gossip.addresses(self.time, |addresses, out| addresses.allocator().report(out));
         let (trust, around) = gossip.trust_with_surroundings(self.time);
-        let cluster = trust.report(&around, detail);
+        let cluster = trust.report(&around, detail, self.lease_left);
         let ours = trust.credentials().cloned();
         let trees = (detail == Detail::All).then(|| gossip.mesh.broadcast_routes());
         let trees = trees.unwrap_or_default().into_iter();

@@ -75,6 +75,8 @@ pub enum Request {
     Adopt(Option<String>),
     /// Gives all address space to another peer.
     Depart,
+    /// Gives up the lease of an ephemeral host, which must have stopped using its addresses. Its lessor then removes it.
+    Leave,
     /// Takes over the address space of a peer that has left: [`Reply::Removed`].
     RemovePeer {
         peer: String,

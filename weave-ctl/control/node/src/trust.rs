@@ -18,8 +18,9 @@ use std::sync::{Arc, OnceLock};
 
 pub(crate) use commands::Surroundings;
 pub use commands::TrustRequest;
+use weave_membership::lease;
 use weave_membership::roster::{
-    Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Roster, SecretKey, Statement,
+    Applicant, Credentials, Fingerprint, PublicKey, Purpose, Refusal, Roster, SecretKey, Statement, Terms,
 };
 use weave_mesh::ConnId;
 use weave_mesh::channel::ChannelContext;
@@ -32,6 +33,8 @@ use weave_types::name::PeerName;
 pub const CHANNEL: &str = "weave-roster";
 /// Size from which no further record is added to a message, in bytes. It is more than a roster has room for.
 const MAX_MESSAGE: usize = 9 << 20;
+/// Maximum number of messages about leases that wait for the end of a turn.
+const MAX_LEASE_MESSAGES: usize = 4096;
 
 /// Key with which a host starts.
 #[derive(Debug, Clone, Default)]
@@ -42,6 +45,14 @@ pub enum HostKey {
     /// New key, which the host takes if its cluster moves from the password to keys.
     Spare(SecretKey),
     Saved(Arc<Credentials>),
+}
+
+impl HostKey {
+    /// Returns whether the host was admitted as an ephemeral one.
+    #[must_use]
+    pub fn is_ephemeral(&self) -> bool {
+        matches!(self, Self::Saved(ours) if ours.own().is_some_and(|own| own.lease.is_some()))
+    }
 }
 
 /// State of the host keys on one host.
@@ -66,6 +77,8 @@ pub(crate) struct Trust {
     pub(crate) is_clone: bool,
     /// Peers that ask to be enrolled with another key than the one to which their name is bound.
     mismatched: BTreeSet<PeerName>,
+    /// Received messages about leases, with their signers.
+    lease_messages: Vec<(PublicKey, lease::Message)>,
 }
 
 impl Trust {
@@ -84,6 +97,7 @@ impl Trust {
             is_key_saved: is_saved,
             is_clone: false,
             mismatched: BTreeSet::new(),
+            lease_messages: Vec::new(),
         }
     }
 
@@ -119,8 +133,13 @@ impl Trust {
         credentials.map(|credentials| &credentials.roster)
     }
 
-    /// Takes a roster that has all records of the present one. Returns the keys of the new records.
+    /// Takes a later roster. Returns the keys of the new records.
     fn replace(&mut self, roster: Roster) -> Keys {
+        // An expired host keeps its admission, which it presents to join again. Its lease has ended anyway.
+        let is_listed = |ours: &Arc<Credentials>| roster.hosts().contains_key(&ours.key.public());
+        if self.key.is_ephemeral() && !self.credentials().is_some_and(is_listed) {
+            return Keys::new();
+        }
         let new = &roster.keys() - &self.keys();
         if let HostKey::Spare(key) = &self.key {
             let fingerprint = roster.root().fingerprint();
@@ -152,6 +171,22 @@ impl Trust {
             .credentials()
             .map(|ours| ours.key.sign(Purpose::Roster, statement));
         self.add(line.as_slice())
+    }
+
+    /// Removes ephemeral hosts that this one has admitted.
+    pub(crate) fn expire(&mut self, keys: &[PublicKey]) {
+        let Some(ours) = self.credentials().cloned() else {
+            return;
+        };
+        if self.sign(&ours.roster.expiry(ours.key.public(), keys)) {
+            for host in keys.iter().filter_map(|key| ours.roster.member(*key)) {
+                tracing::info!(host = %format_args!("{}({})", host.name, host.nickname), "removed an ephemeral host");
+            }
+        }
+    }
+
+    pub(crate) fn take_lease_messages(&mut self) -> Vec<(PublicKey, lease::Message)> {
+        std::mem::take(&mut self.lease_messages)
     }
 
     /// Returns the credentials after a change of the roster, and broadcasts the records that others lack.
@@ -248,16 +283,15 @@ impl Trust {
         }
     }
 
-    /// Uses a token for the host with this key. `now` is in Unix seconds.
+    /// Uses the token `id` for the host with this key. `now` is in Unix seconds.
     pub(crate) fn redeem(
         &mut self,
         now: i64,
         key: PublicKey,
-        secret: Hex<16>,
+        id: Fingerprint,
         host: Applicant,
     ) -> Result<(), Refusal> {
         let ours = self.credentials().ok_or(Refusal::UnknownToken)?;
-        let id = secret.fingerprint();
         let invitation = ours.invitations.iter().find(|one| one.id == id);
         let invitation = invitation.ok_or(Refusal::UnknownToken)?;
         invitation.check(now, &ours.roster)?;
@@ -275,6 +309,11 @@ impl Trust {
             host,
             admin,
             token: Some(id),
+            ephemeral: invitation.absence.map(|absence| Terms {
+                // The clock keeps an admin that was restored from a backup from using a number again.
+                serial: ours.roster.next_serial(ours.key.public()).max(now.unsigned_abs()),
+                absence,
+            }),
         };
         if !self.sign(&admission) {
             return Err(Refusal::Unacceptable);
@@ -335,8 +374,14 @@ impl RecordSet for Trust {
         lines
     }
 
-    /// Enrols a host. Until the cluster is locked, whoever has the password is a member.
+    /// Queues a message about a lease, or enrols a host. Until the cluster is locked, whoever has the password is a member.
     fn on_message(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) {
+        if self.lease_messages.len() < MAX_LEASE_MESSAGES
+            && let Ok(message) = serde_json::from_slice(payload)
+            && let Some(signer) = Purpose::Lease.signer(&String::from_utf8_lossy(payload))
+        {
+            return self.lease_messages.push((signer, message));
+        }
         let is_open = |ours: &&Arc<Credentials>| !ours.is_locked() && ours.roster.is_admin(ours.key.public());
         if let Some(roster) = self.credentials().filter(is_open).map(|ours| &ours.roster)
             && let Ok(host) = serde_json::from_slice::<Applicant>(payload)

@@ -34,6 +34,7 @@ fn roster(is_locked: bool) -> Roster {
         secret(ADMIN).sign(
             Purpose::Roster,
             &Statement::Admit {
+                ephemeral: None,
                 key: secret(number).public(),
                 host: host(number),
                 admin: false,
@@ -191,6 +192,7 @@ fn an_answer_to_a_revocation_removes_no_policy() {
         sign(
             0,
             Statement::Admit {
+                ephemeral: None,
                 key,
                 host,
                 admin: true,

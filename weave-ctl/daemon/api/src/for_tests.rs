@@ -42,7 +42,6 @@ pub fn config() -> Config {
             range,
             default_subnet: range,
             init: InitMode::Seed(vec![name]),
-            reclaim_after: None,
         }),
         ipv6: None,
         domain: Some("weave.local.".to_owned()),
@@ -98,6 +97,7 @@ pub fn start(config: Config) -> Control {
 async fn run(config: Config, mut inbox: Inbox) {
     let started = Instant::now();
     let time = || Time {
+        since_boot: std::time::Duration::ZERO,
         now: started.elapsed(),
         unix_ms: 1_700_000_000_000,
     };

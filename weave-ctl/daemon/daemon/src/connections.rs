@@ -189,7 +189,7 @@ impl Connections {
                 take_stream(ticket, connected.into());
                 return None;
             }
-            Accepted::Applicant(key, secret, host) => Input::Applicant(self.next, (key, secret, host)),
+            Accepted::Applicant(key, token, host) => Input::Applicant(self.next, (key, token, host)),
             Accepted::Peer(features) => Input::Connected(Box::new(Handshake {
                 mesh: CompletedHandshake {
                     conn: self.next,

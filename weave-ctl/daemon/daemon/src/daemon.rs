@@ -4,9 +4,10 @@
 //! node has ended. The first reason stands. In both states, all outputs are carried out before the loop waits again.
 
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
+use nix::time::{ClockId, clock_gettime};
 use weave_node::{Input, Node, Output, Reply, Time};
 use weave_node_handle::Inbox;
 use weave_paths::PathInput;
@@ -36,6 +37,8 @@ pub(crate) fn time_since(started: Instant) -> Time {
     let unix = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Time {
         now: started.elapsed(),
+        // Linux has had this clock since 2.6.39.
+        since_boot: clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from),
         unix_ms: u64::try_from(unix.as_millis()).unwrap_or(u64::MAX),
     }
 }
@@ -187,6 +190,7 @@ impl Daemon {
                 self.inbox.answer(id, result);
             }
             Output::FindAttached => self.paths.find_attached(),
+            Output::AddressUse(allowed) => self.paths.set_address_use(allowed),
             Output::GivenPeers(peers) => self.paths.set_given_peers(peers),
             Output::OwnRanges(ranges) => self.paths.set_own_ranges(ranges),
             Output::Multicast(filters) => self.paths.set_filters(&filters),

@@ -112,8 +112,6 @@ pub struct IpamOptions {
     pub default_subnet: Cidr,
     /// Method by which the first address ring is created.
     pub init: InitMode,
-    /// Time after which a majority of peers reclaims the addresses of an unreachable peer; `None` for never.
-    pub reclaim_after: Option<Duration>,
 }
 
 impl IpamOptions {

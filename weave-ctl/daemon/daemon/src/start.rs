@@ -26,7 +26,7 @@ use weave_membership::passwords::Passwords;
 use weave_mesh::crypto::Password;
 use weave_node::{HostKey, Node};
 use weave_node_handle::NodeHandle;
-use weave_reconciler::Guarded;
+use weave_reconciler::{Guarded, HostHandle};
 use weave_services::Services;
 use weave_store::Store;
 
@@ -49,6 +49,8 @@ use crate::watchdog::Watchdog;
 const MAX_OPEN_FILES: u64 = 65_536;
 /// Lowest limit with which the daemon starts. With much less, BPF programs do not load, and containers have no policy.
 const MIN_OPEN_FILES: u64 = 1024;
+/// Time for which an ephemeral host tries to give up its lease when it stops.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs the daemon in the foreground until SIGINT or SIGTERM. After SIGUSR1 the daemon ends, but the kernel keeps
 /// forwarding all traffic.
@@ -303,6 +305,7 @@ async fn run_once(
     let started = weave_linux::ticks::start();
     let docker_status = docker.status();
     let has_rules = host.policy().is_enabled().await;
+    let is_ephemeral = host_key.is_ephemeral();
     let secrets = (passwords.clone(), host_key);
     let config = settings::node(&options, &initial, secrets, prepared.paths(), has_rules);
     let mut node = Node::new(time_since(started), config, store.saved(saved.identity)?)
@@ -423,6 +426,9 @@ async fn run_once(
         error = host_tasks.failure() => return Err(error),
         reason = signals.next() => Err(reason),
     };
+    if matches!(ended, Err(ExitReason::Stop)) && is_ephemeral {
+        leave(&host, &handle).await;
+    }
     drop(serving);
     stop.send_replace(Some(ended.as_ref().err().copied().unwrap_or(ExitReason::Stop)));
     if let Some((docker, _)) = &docker {
@@ -458,6 +464,19 @@ async fn run_once(
     tracing::info!("*** exiting");
     passwords.clone_from(&handshake_config.borrow().passwords);
     host_stopped.map(|()| reason)
+}
+
+/// Has an ephemeral host removed, after it has stopped using its addresses. If that fails, its absence removes it.
+async fn leave(host: &HostHandle, node: &NodeHandle) {
+    let left = async {
+        host.give_up_lease().await?;
+        node.leave().await
+    };
+    if !matches!(tokio::time::timeout(LEAVE_TIMEOUT, left).await, Ok(Ok(()))) {
+        tracing::warn!(
+            "cannot tell the admin that this ephemeral host leaves; it is removed after its absence"
+        );
+    }
 }
 
 /// Starts the HTTP servers for control, status and metrics. Returns their source, and their tasks.

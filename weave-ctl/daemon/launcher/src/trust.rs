@@ -93,6 +93,8 @@ pub struct Invitation {
     pub uses: u32,
     /// Whether they become admins.
     pub is_admin: bool,
+    /// Absence after which they are removed; `None` for permanent hosts.
+    pub absence: Option<Duration>,
     /// How long the token is valid.
     pub lifetime: Duration,
     /// Where they reach this host, as `HOST[:PORT]`; empty for all of its known addresses.
@@ -156,6 +158,9 @@ pub async fn invite(
         uses: invitation.uses,
         seconds,
         is_admin: invitation.is_admin,
+        absence_seconds: invitation
+            .absence
+            .map(|absence| absence.as_secs().try_into().unwrap_or(u32::MAX)),
     };
     env.client().send(&request).await?;
     Ok(Issued {

@@ -261,6 +261,14 @@ impl NodeHandle {
         self.ask_with_retry(|| Request::Depart).await
     }
 
+    /// Gives up the lease of an ephemeral host, and waits until its lessor knows that, if it is reachable.
+    ///
+    /// # Errors
+    /// If the daemon stops.
+    pub async fn leave(&self) -> Result<(), RequestError> {
+        self.ask(Request::Leave).await
+    }
+
     /// Takes over the address space of a peer. Returns the number of addresses; `None` without allocation.
     ///
     /// # Errors
@@ -379,6 +387,7 @@ impl NodeHandle {
             uses: terms.uses,
             seconds: terms.seconds,
             is_admin: terms.is_admin,
+            absence: terms.absence_seconds,
         }))
         .await
     }

@@ -28,7 +28,7 @@ use super::byte_stream::{ByteStream, Parts};
 use super::tls::{self, Remote};
 use super::{Reader, TransportError, Writer, socket};
 use weave_membership::passwords::Proofs;
-use weave_membership::roster::{Applicant, Credentials, Hex, PublicKey, Refusal};
+use weave_membership::roster::{Applicant, Credentials, Fingerprint, PublicKey, Refusal};
 use weave_mesh::crypto::{KeyPair, LowOrderKey, PUBLIC_KEY, Password, SessionKey, TcpCipher};
 use weave_mesh::handshake::{
     CLASSIC, FLAG_ENCRYPTED, FLAG_PLAIN, Features, FeaturesError, FlagError, HEADER, HeaderError, KEYS,
@@ -83,7 +83,7 @@ pub enum HandshakeFailure {
     /// Invalid features (wire.md 2.5).
     #[error(transparent)]
     Features(#[from] FeaturesError),
-    /// The remote has refused this host. `records` prove a revocation.
+    /// The remote has refused this host. `records` prove a revocation, or admit an expired host again.
     #[error("the host at {remote} refuses: {why}")]
     Refused {
         remote: SocketAddr,
@@ -148,8 +148,8 @@ impl std::fmt::Debug for Connected {
 #[derive(Debug)]
 pub enum Accepted {
     Peer(Features),
-    /// Host that has dialled in order to join: its key, the secret of its token, and its names.
-    Applicant(PublicKey, Hex<16>, Applicant),
+    /// Host that has dialled in order to join: its key, the ID of its token, and its names.
+    Applicant(PublicKey, Fingerprint, Applicant),
     /// Neighbour that opens a [`Stream`](super::Stream) with this ticket.
     Stream(u64),
 }
@@ -264,7 +264,7 @@ pub async fn negotiate(
         return Ok((link, Accepted::Peer(theirs)));
     };
     match tls::authenticate(&mut link, credentials, direction).await? {
-        Remote::Applicant(key, secret, host) => return Ok((link, Accepted::Applicant(key, secret, host))),
+        Remote::Applicant(key, token, host) => return Ok((link, Accepted::Applicant(key, token, host))),
         Remote::Member(key, chain) => link.key = Some((key, chain)),
     }
     link.writer.send(&ours.encode()).await?;

@@ -12,7 +12,7 @@ use super::establish::{Connected, Direction, HandshakeFailure, exchange_headers}
 use super::{Reader, TransportError, Writer};
 use weave_membership::roster::token::Token;
 use weave_membership::roster::{
-    Applicant, Credentials, Hex, PublicKey, Purpose, Refusal, Role, Roster, SecretKey,
+    Applicant, Credentials, Fingerprint, Hex, PublicKey, Purpose, Refusal, Role, Roster, SecretKey,
 };
 use weave_membership::tls::{client_config, peer_key, provider, server_config};
 use weave_mesh::crypto::SessionKey;
@@ -31,7 +31,7 @@ pub(crate) enum Hello {
     Member(Vec<String>),
     /// The dialling host wants to join, with the secret of a token.
     Join(Hex<16>, Applicant),
-    /// Answer to `Join`.
+    /// Answer to `Join`, and to `Member` of an expired host that is admitted again.
     Joined(Vec<String>),
     /// The sender refuses the receiver. The records prove a revocation.
     Refused(Refusal, Vec<String>),
@@ -112,7 +112,8 @@ async fn receive(reader: &mut Reader, max: usize) -> Result<Hello, HandshakeFail
 pub(crate) enum Remote {
     /// Member, with its key and its admissions.
     Member(PublicKey, Vec<String>),
-    Applicant(PublicKey, Hex<16>, Applicant),
+    /// Host that wants to join, with its key and the ID of its token.
+    Applicant(PublicKey, Fingerprint, Applicant),
 }
 
 /// Encrypts a connection, and checks that both ends are members. The listener tells nothing before it has done so.
@@ -143,9 +144,23 @@ pub(crate) async fn authenticate(
             send(writer, &hello).await?;
         }
         match receive(reader, if is_known { MAX_BODY } else { MAX_FEATURES }).await? {
-            Hello::Member(chain) => roster.check(key, &chain).map(|_| chain),
+            Hello::Member(chain) => match roster.check(key, &chain) {
+                // The admission that this host has signed stands for the token.
+                Err(Refusal::Expired)
+                    if direction == Direction::Inbound
+                        && let Some((lessor, token, host)) = roster.expired_admission(key, &chain)
+                        && lessor == ours.key.public() =>
+                {
+                    return Ok(Remote::Applicant(key, token, host));
+                }
+                checked => checked.map(|_| chain),
+            },
+            Hello::Joined(records) if is_known => {
+                let why = Refusal::Expired;
+                return Err(HandshakeFailure::Refused { remote, why, records });
+            }
             Hello::Join(secret, host) if direction == Direction::Inbound => {
-                return Ok(Remote::Applicant(key, secret, host));
+                return Ok(Remote::Applicant(key, secret.fingerprint(), host));
             }
             // Anybody can say this, but only the word of a member counts.
             Hello::Refused(why, records) if is_known => {

@@ -12,9 +12,9 @@ use tokio::io::unix::AsyncFd;
 use tokio::task::JoinSet;
 use weave_common::Heartbeat;
 use weave_mesh::core::Input as MeshInput;
-use weave_node::Input;
 use weave_node::multicast::Filters;
 use weave_node::policy::PolicyOutput;
+use weave_node::{AddressUse, Input};
 use weave_node_handle::NodeHandle;
 use weave_overlay::fastdp::maps;
 use weave_overlay::fastdp::sender::Sender;
@@ -281,6 +281,11 @@ impl PathDriver {
         if self.host.config.options.no_masq_local {
             self.host.firewall.set_local_ranges(ranges);
         }
+    }
+
+    /// Sets the addresses that this host and its containers may use.
+    pub fn set_address_use(&self, allowed: AddressUse) {
+        self.host.send(Command::AddressUse(allowed));
     }
 
     /// Sets the addresses of the peers that the operator has given.

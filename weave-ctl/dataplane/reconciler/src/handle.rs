@@ -113,6 +113,15 @@ impl HostHandle {
         self.0.ask(Command::Settle).await
     }
 
+    /// Disconnects the containers of an ephemeral host, for as long as this daemon runs.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses, or the daemon stops.
+    pub async fn give_up_lease(&self) -> Result<(), RequestError> {
+        let done = self.0.ask(Command::GiveUpLease).await?;
+        done.map_err(|error| RequestError::Internal(format!("{error:#}")))
+    }
+
     /// Applies source validation and the isolation of networks to the port of a container, as its alias describes it, and
     /// tells the node of the port.
     ///

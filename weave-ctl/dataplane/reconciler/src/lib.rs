@@ -21,6 +21,7 @@ mod fast_path;
 mod firewall;
 mod handle;
 mod isolation;
+mod lease;
 mod multicast;
 mod overlays;
 pub mod policy;

@@ -20,6 +20,7 @@ use weave_types::sources::Sources;
 
 use crate::handle::Shared;
 use crate::isolation::Isolation;
+use crate::lease::Lease;
 use crate::overlays::Overlays;
 use crate::{Config, PortHold, Repairs};
 
@@ -46,6 +47,7 @@ pub(crate) struct Ports {
     free: Option<FreeSources>,
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
+    pub(crate) lease: Lease,
 }
 
 fn info(link: &Link) -> PortInfo {
@@ -121,6 +123,15 @@ async fn close(host: &Shared, link: &Link) {
     }
 }
 
+async fn close_without_lease(host: &Shared, link: &Link) -> Result<(), NetError> {
+    tracing::info!(port = %link.name, "closing a port whose address this ephemeral host may not use");
+    match host.nl.set_down(link).await {
+        // The container has ended.
+        Err(error) if error.errno() == Some(libc::ENODEV) => Ok(()),
+        result => result,
+    }
+}
+
 async fn tell(host: &Shared, change: PortChange) {
     host.node.tell(Input::Policy(PolicyInput::Ports(change))).await;
 }
@@ -151,6 +162,7 @@ impl Ports {
             allowing: BTreeMap::new(),
             free: None,
             isolation: Isolation::default(),
+            lease: Lease::default(),
         }
     }
 
@@ -318,6 +330,17 @@ impl Ports {
         tell(host, PortChange::Scanned(ports, alive.into_iter().collect())).await;
     }
 
+    /// Sets the ports down whose addresses this ephemeral host may not use.
+    pub(crate) async fn close_forbidden(&self, host: &Shared) -> anyhow::Result<()> {
+        for link in host.nl.links().await? {
+            let is_open = link.up && self.hairpin.contains_key(&link.index);
+            if is_open && self.lease.forbids(host.config.range, &link) == Some(true) {
+                close_without_lease(host, &link).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Puts ports back into the bridge and brings them up. Those that this daemon has never seen in the bridge are
     /// recognised by name. Without the BPF programs, the ports of named networks are kept down instead.
     pub(crate) async fn repair(
@@ -339,6 +362,23 @@ impl Ports {
                 || is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
             if !is_ours {
                 continue;
+            }
+            match self.lease.forbids(host.config.range, link) {
+                Some(true) => {
+                    if link.up
+                        && let Err(error) = close_without_lease(host, link).await
+                    {
+                        repairs.add(
+                            "container",
+                            format!("{} is up without a lease", link.name),
+                            Err(error),
+                        );
+                    }
+                    continue;
+                }
+                // An earlier daemon may have closed it.
+                None if !link.up => continue,
+                Some(false) | None => {}
             }
             if !can_isolate {
                 match self.isolation.is_needed_for(&info(link)) {

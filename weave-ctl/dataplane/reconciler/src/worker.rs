@@ -16,7 +16,7 @@ use weave_linux::{NetError, bandwidth, underlay};
 use weave_mesh::core::Input as MeshInput;
 use weave_mesh::targets::Families;
 use weave_node::policy::PolicyOutput;
-use weave_node::{Input, NodeReport};
+use weave_node::{AddressUse, Input, NodeReport};
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::fastdp::esp::GRACE;
@@ -65,6 +65,8 @@ pub(crate) enum Command {
     Networks,
     /// As [`Self::Networks`], and answers whether the port with this interface index is isolated.
     Isolate(u32, oneshot::Sender<anyhow::Result<()>>),
+    AddressUse(AddressUse),
+    GiveUpLease(oneshot::Sender<anyhow::Result<()>>),
     Settle(oneshot::Sender<()>),
     Report(Arc<NodeReport>, oneshot::Sender<Report>),
     /// Ends the worker. With `true`, the kernel keeps forwarding.
@@ -135,6 +137,9 @@ impl Worker {
 
     /// Adopts the state of the host and tells the node of it.
     pub(crate) async fn start(&mut self) {
+        if let Some(until) = crate::lease::inherited(&mut self.overlays) {
+            self.host.node.tell(Input::Lease(until)).await;
+        }
         self.reconcile().await;
         self.on_addresses().await;
     }
@@ -225,6 +230,19 @@ impl Worker {
             Command::Isolate(ifindex, answer) => {
                 let isolated = self.ports.isolation.confirm(host, &mut self.overlays, ifindex);
                 drop(answer.send(isolated));
+            }
+            Command::AddressUse(allowed) => {
+                // Ports are closed first: a new lease must not let an address pass that the host has lost.
+                if self.ports.lease.set(allowed) {
+                    self.due.reconcile = now;
+                    self.ports.close_forbidden(host).await?;
+                }
+                return self.ports.lease.write(&mut self.overlays);
+            }
+            Command::GiveUpLease(answer) => {
+                self.ports.lease.give_up();
+                let written = self.ports.lease.write(&mut self.overlays);
+                drop(answer.send(written.and(self.ports.close_forbidden(host).await)));
             }
             Command::Settle(answer) => drop(answer.send(())),
             Command::Report(report, answer) => {
@@ -493,6 +511,8 @@ impl Worker {
         }
         let isolated = self.ports.isolation.write(&self.host.config, &mut self.overlays);
         self.record_failure(isolated);
+        let limited = self.ports.lease.write(&mut self.overlays);
+        self.record_failure(limited);
         self.host.exposure.repair_addresses(&mut repairs).await;
         self.host.repairs.record(&repairs);
     }

@@ -13,7 +13,7 @@ impl Report {
     pub fn peer_addresses(&self) -> BTreeSet<IpAddr> {
         let connected = self.router.remotes().map(|(connection, _)| &connection.address);
         let hosts = self.cluster.iter().flat_map(|cluster| &cluster.hosts);
-        let members = hosts.filter(|host| ["admin", "member"].contains(&host.role.as_str()));
+        let members = hosts.filter(|host| ["admin", "member", "ephemeral"].contains(&host.role.as_str()));
         let latest = members.filter_map(|host| host.addresses.first());
         let parse = |text: &str| match text.parse::<SocketAddr>() {
             Ok(address) => Some(address.ip()),
@@ -46,10 +46,25 @@ pub struct Cluster {
     pub locked: bool,
     /// Reason why this host takes no part, with the remedy.
     pub shut_out: Option<String>,
+    /// Lease of this host, if it is ephemeral.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Lease>,
     /// Things that an admin should see to.
     pub warnings: Vec<String>,
     /// Hosts by nickname; empty in a report for metrics.
     pub hosts: Vec<Host>,
+}
+
+/// Permission of an ephemeral host to use its addresses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Lease {
+    /// Nickname of the admin that renews the lease.
+    pub lessor: String,
+    /// Absence after which the host is removed.
+    pub absence_seconds: u64,
+    /// Time until the host's containers are disconnected; 0 while they are.
+    pub seconds_left: u64,
 }
 
 /// Host that is or has been in the cluster.
@@ -61,7 +76,7 @@ pub struct Host {
     pub name: String,
     /// Public key in hexadecimal digits; empty if it is not enrolled.
     pub key: String,
-    /// `admin`, `member`, `revoked`, `void` or `not enrolled`.
+    /// `admin`, `member`, `ephemeral`, `revoked`, `void` or `not enrolled`.
     pub role: String,
     /// Addresses at which it has listened, the latest first.
     pub addresses: Vec<String>,

@@ -512,11 +512,7 @@ pub struct Ipam {
     /// Extension: age of the oldest pending allocation, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_seconds: Option<u64>,
-    /// Extension: value of `--reclaim-after`, in seconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reclaim_after_seconds: Option<u64>,
-    /// Extension: whether allocation is paused, because this peer cannot reach a majority of ring owners
-    /// and others may take over its space.
+    /// Extension: whether allocation is paused, because this host is ephemeral and has no lease.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withheld: bool,
     /// Whether the first request for an address would create the ring. Known only inside the daemon.

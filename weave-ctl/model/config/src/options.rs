@@ -146,10 +146,6 @@ pub struct Config {
     /// Method by which the first peers divide the range: consensus[=COUNT], seed=MAC,... or observer
     #[arg(long, value_name = "MODE", help_heading = "Addresses")]
     pub ipalloc_init: Option<String>,
-    /// Take over the addresses of a peer that has been unreachable for this long (1h, 30m; at least 1m), if more than
-    /// half of all peers with addresses agree; must be set on all peers [default: never]
-    #[arg(long, value_name = "DURATION", help_heading = "Addresses")]
-    pub reclaim_after: Option<Interval>,
     /// Let the author of a pod choose its address within the range, with the annotation weave.works/ip
     #[arg(long, help_heading = "Addresses")]
     pub ip_annotation: bool,

@@ -11,12 +11,12 @@ fn parse(text: &str) -> Result<Layer, Error> {
 
 #[test]
 fn a_file_takes_the_types_of_toml() {
-    let text = "port = 7_000\nmtu = 1400\nno-dns = true\ntls = true\nreclaim-after = '7d'\npassword-file = 'secret'\n\
+    let text = "port = 7_000\nmtu = 1400\nno-dns = true\ntls = true\nrekey-after = '7d'\npassword-file = 'secret'\n\
                 peers = ['a', 'b:1']\ntrusted-subnets = ['10.0.0.0/8', 'fd00::/8']";
     let config = resolve(&[&parse(text).unwrap()]).unwrap().config;
     assert_eq!((config.port, config.mtu), (7000, Mtu::Bytes(1400)));
     assert!(config.no_dns && config.allow_mcast && config.proxy_tls.tls == Some(true));
-    assert_eq!(config.reclaim_after, Some(Interval(Duration::from_hours(7 * 24))));
+    assert_eq!(config.rekey_after, Interval(Duration::from_hours(7 * 24)));
     assert_eq!(config.password_file.unwrap(), Path::new("/etc/w/secret"));
     assert_eq!(config.peers, ["a", "b:1"]);
     assert_eq!(config.trusted_subnets, "10.0.0.0/8,fd00::/8");
@@ -30,7 +30,7 @@ fn a_mistake_is_refused_with_its_line_and_a_suggestion() {
         ("port = 70000", "not in 1..=65534; the default is 6783"),
         ("no-dns = 'yes'", "use true or false"),
         ("log-format = 'xml'", "use text or json"),
-        ("reclaim-after = '1w'", "such as 90s or 7d"),
+        ("rekey-after = '1w'", "such as 90s or 7d"),
         ("[dns]", "no sections"),
         ("mtu = 1500", "duplicate key"),
         ("password = 'hunter2'", "set password-file"),

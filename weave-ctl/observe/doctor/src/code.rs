@@ -69,6 +69,7 @@ pub enum Code {
     NoCommonOverlay,
     NoFastPath,
     NoFence,
+    NoLease,
     NoPortmap,
     NoQuorum,
     NoRing,
@@ -93,6 +94,7 @@ pub enum Code {
     OvsFlowsFailing,
     OvsFlowsFull,
     OvsWithoutBpf,
+    OwnerRemoved,
     OwnerUnreachable,
     PartialMesh,
     PasswordChange,
@@ -148,6 +150,7 @@ impl Code {
                 Self::SpaceExhausted,
                 Self::RingConflict,
                 Self::NotSaved,
+                Self::NoLease,
             ],
             Self::SpaceExhausted => &[Self::AllOwnersUnreachable],
             Self::NoQuorum | Self::AllOwnersUnreachable => {

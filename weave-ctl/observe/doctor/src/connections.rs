@@ -96,7 +96,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut lost = Vec::new();
     let mut lost_peers = BTreeSet::new();
     for (connection, attempt) in router.attempts() {
-        if !is_refusal(attempt) && view.target(&connection.address).is_none() {
+        let may_be_absent = attempt.peer.as_ref().is_some_and(|peer| view.may_be_absent(peer));
+        if !is_refusal(attempt) && !may_be_absent && view.target(&connection.address).is_none() {
             lost.push(format!("{}: {}", connection.address, attempt.error));
             lost_peers.insert(attempt.peer.as_ref().unwrap_or(&connection.address));
         }

@@ -1,6 +1,29 @@
 //! Checks of a cluster with host keys.
 
-use super::{Code, Finding, View};
+use weave_api_types::hosts::Lease;
+
+use super::{Code, Finding, View, seconds};
+
+/// Time in seconds that a new daemon may take to get a lease.
+const FIRST_LEASE: u64 = 10;
+
+impl View<'_> {
+    /// Returns whether the roster has a host with this peer name, and all such hosts have one of these roles.
+    fn has_role(&self, name: &str, roles: &[&str]) -> bool {
+        let all = self.roles.get(name);
+        all.is_some_and(|all| all.iter().all(|role| roles.contains(role)))
+    }
+
+    /// Returns whether a peer is shut out for good.
+    pub(super) fn is_revoked(&self, name: &str) -> bool {
+        self.has_role(name, &["revoked", "void"])
+    }
+
+    /// Returns whether a peer's absence is no fault, as it is revoked or ephemeral.
+    pub(super) fn may_be_absent(&self, name: &str) -> bool {
+        self.has_role(name, &["revoked", "void", "ephemeral"])
+    }
+}
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(cluster) = &view.report.cluster else {
@@ -10,5 +33,35 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         Finding::problem(Code::NotAMember, why.clone()).why("no other host exchanges traffic with this one")
     });
     let warning = |what| Finding::warning(Code::HostKeys, what).run("weave hosts");
-    shut_out.chain(cluster.warnings.iter().map(warning)).collect()
+    let lease = cluster.lease.as_ref().filter(|_| cluster.shut_out.is_none());
+    let lease = lease.and_then(|lease| overdue_lease(view, lease));
+    shut_out
+        .chain(lease)
+        .chain(cluster.warnings.iter().map(warning))
+        .collect()
+}
+
+fn overdue_lease(view: &View<'_>, lease: &Lease) -> Option<Finding> {
+    let lessor = &lease.lessor;
+    let finding = match lease.seconds_left {
+        0 => Finding::problem(
+            Code::NoLease,
+            format!("this ephemeral host has no lease from {lessor}"),
+        ),
+        left if left < lease.absence_seconds / 2 => {
+            let what = format!(
+                "{lessor} does not renew the lease of this ephemeral host, which ends in {}",
+                seconds(left)
+            );
+            Finding::warning(Code::NoLease, what)
+        }
+        _ => return None,
+    };
+    let finding = finding
+        .why("without a lease its containers are disconnected, because other hosts may get their addresses")
+        .run(format!("start weave on {lessor}, or restore the connection to it; this host then continues by itself"))
+        .run("if 'weave status connections' shows that the token is refused: weave reset, and weave join with a new one");
+    let process = view.report.process.as_ref();
+    let is_starting = process.is_some_and(|process| process.uptime_seconds < FIRST_LEASE);
+    Some(if is_starting { finding.temporary() } else { finding })
 }

@@ -32,6 +32,8 @@ mod traffic;
 mod versions;
 mod volumes;
 
+use std::collections::BTreeMap;
+
 pub use code::Code;
 pub use facts::HostFacts;
 pub use finding::{Finding, Fix, Severity, link_causes, subjects_overlap};
@@ -43,12 +45,26 @@ struct View<'a> {
     report: &'a Report,
     facts: &'a HostFacts,
     names: Names,
+    /// Roles in the roster, by peer name. A member may have the name of a revoked host.
+    roles: BTreeMap<&'a str, Vec<&'a str>>,
 }
 
 impl<'a> View<'a> {
     fn new(report: &'a Report, facts: &'a HostFacts) -> Self {
         let names = Names::new(report);
-        Self { report, facts, names }
+        let mut roles = BTreeMap::<_, Vec<_>>::new();
+        for host in report.cluster.iter().flat_map(|cluster| &cluster.hosts) {
+            roles
+                .entry(host.name.as_str())
+                .or_default()
+                .push(host.role.as_str());
+        }
+        Self {
+            report,
+            facts,
+            names,
+            roles,
+        }
     }
 
     /// Peers at the other end of this host's connections.

@@ -117,6 +117,28 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         *size += entry.size;
         *since = (*since).max(entry.unreachable_seconds);
     }
+    let expected = unreachable.extract_if(.., |name, _| view.may_be_absent(name));
+    let (revoked, ephemeral): (Vec<&str>, _) = expected
+        .map(|(name, _)| name)
+        .partition(|name| view.is_revoked(name));
+    let shown = |names: Vec<&str>| {
+        list(&Vec::from_iter(
+            names.into_iter().map(|name| view.names.display(name)),
+        ))
+    };
+    if !revoked.is_empty() {
+        let what = format!("revoked hosts still own addresses: {}", shown(revoked));
+        found.push(
+            Finding::note(Code::OwnerRemoved, what)
+                .why("they are taken over about 15 s after all other hosts are reachable at the same time")
+                .run("if another host is gone for good: weave revoke NAME"),
+        );
+    }
+    if !ephemeral.is_empty() {
+        let what = format!("ephemeral hosts are absent: {}", shown(ephemeral));
+        let why = "the admin that has invited them removes them when their absence has lasted long enough";
+        found.push(Finding::note(Code::OwnerRemoved, what).why(why));
+    }
     if unreachable.is_empty() {
         return;
     }
@@ -164,10 +186,15 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         let what = format!(
             "{shown} has been unreachable{since}, and owns {size} addresses ({percent:.1}% of the range)"
         );
-        found.push(Finding::warning(Code::OwnerUnreachable, what).about([name]).why("other hosts cannot use these addresses until the peer returns or is removed")
-            .run(remove(name))
-            .run(BRING_BACK)
-            .run("or on all hosts: weave options set --reclaim-after DURATION, which removes such peers automatically"),
+        found.push(
+            Finding::warning(Code::OwnerUnreachable, what)
+                .about([name])
+                .why("other hosts cannot use these addresses until the peer returns or is removed")
+                .run(remove(name))
+                .run(BRING_BACK)
+                .run(
+                    "hosts that join with a token from 'weave invite --ephemeral' are removed by themselves",
+                ),
         );
     }
 }

@@ -852,6 +852,29 @@ fn an_isolated_host_suspects_itself_first() {
 }
 
 #[test]
+fn nobody_is_asked_to_bring_back_a_revoked_or_ephemeral_host() {
+    for role in ["revoked", "void", "ephemeral"] {
+        let mut lost = attempt("connection refused");
+        lost["Address"] = json!("172.30.0.9:6783");
+        lost["Attempt"]["Peer"] = json!(TWO);
+        let two = json!({"NickName": "two", "Name": TWO, "Key": "", "Role": role, "Addresses": []});
+        let changes = [
+            ("/Router/Connections", json!([lost])),
+            ("/Router/Targets", json!([])),
+            ("/IPAM/Entries/1/IsKnownPeer", json!(false)),
+            (
+                "/Cluster",
+                json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [two]}),
+            ),
+        ];
+        let found = with(&changes, &host());
+        let has = |code| found.iter().any(|finding| finding.id == code);
+        assert!(has(Code::OwnerRemoved), "{found:?}");
+        assert!(!has(Code::OwnerUnreachable) && !has(Code::PeersLost), "{found:?}");
+    }
+}
+
+#[test]
 fn losing_the_only_target_is_a_problem() {
     for (peer, severity) in [(Some(TWO), Severity::Problem), (None, Severity::Warning)] {
         let mut failed = attempt("no route to host");

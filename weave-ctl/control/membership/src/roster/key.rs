@@ -87,6 +87,8 @@ pub enum Purpose {
     Connection,
     /// Message to a peer that is not a neighbour.
     Indirect,
+    /// Message between an ephemeral host and its lessor.
+    Lease,
 }
 
 impl Purpose {
@@ -97,6 +99,7 @@ impl Purpose {
             Self::Enrolment => "enrolment",
             Self::Connection => "connection",
             Self::Indirect => "distant",
+            Self::Lease => "lease",
         };
         format!("weave {name}\n{signed}")
     }

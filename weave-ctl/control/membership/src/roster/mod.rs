@@ -1,6 +1,7 @@
 //! The roster of a cluster with host keys: the signed records that admit and revoke hosts, and who is a member because of
 //! them (wire.md 13). The result depends on the set of records alone, not on their order or on any clock.
 
+mod ephemeral;
 mod key;
 pub mod setting;
 #[cfg(test)]
@@ -10,6 +11,7 @@ pub mod token;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub use ephemeral::{Lease, Terms};
 pub use key::{Digest, Fingerprint, Hex, PublicKey, Purpose, SecretKey};
 use serde::{Deserialize, Serialize};
 use weave_types::name::PeerName;
@@ -51,7 +53,11 @@ pub enum Statement {
         /// Fingerprint of the secret of the token that the host has used.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         token: Option<Fingerprint>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        ephemeral: Option<Terms>,
     },
+    /// Removes the signer's admissions of ephemeral hosts with numbers below `below`, unless they are in `except`.
+    Expire { below: u64, except: BTreeSet<u64> },
     /// Confirms records of other admins. Each revocation by the signer keeps them, so an admin that is taken over cannot undo
     /// what it has accepted before.
     Seen { lines: BTreeSet<Digest> },
@@ -70,6 +76,7 @@ impl Statement {
             host,
             admin: false,
             token: None,
+            ephemeral: None,
         }
     }
 
@@ -81,6 +88,7 @@ impl Statement {
             host,
             admin: true,
             token: None,
+            ephemeral: None,
         }
     }
 }
@@ -147,6 +155,8 @@ pub struct Host {
     pub name: PeerName,
     pub nickname: String,
     pub role: Role,
+    /// `None` for a permanent host.
+    pub lease: Option<Lease>,
 }
 
 impl Host {
@@ -167,6 +177,8 @@ pub enum Refusal {
     NotMember,
     #[error("this host was revoked: run 'weave reset', and 'weave join' with a new token")]
     Revoked,
+    #[error("this ephemeral host was removed; it joins again when it reaches the admin that has invited it")]
+    Expired,
     #[error("the token is unknown there, or was withdrawn: get a new one with 'weave invite'")]
     UnknownToken,
     #[error(
@@ -326,8 +338,11 @@ impl Roster {
     }
 
     fn evaluate(root: PublicKey, records: &[Arc<Record>]) -> Self {
-        let rooted = Self::counting(root, records, &Revocations::default()).into_iter();
-        let records = rooted.filter(|one| one.statement != Statement::Create || one.by == root);
+        let mut rooted = Self::counting(root, records, &Revocations::default());
+        ephemeral::drop_obsolete(&mut rooted);
+        let records = rooted
+            .into_iter()
+            .filter(|one| one.statement != Statement::Create || one.by == root);
         let records = BTreeMap::from_iter(records.map(|one| (gossip_key(&one.line), Arc::clone(one))));
         let sorted = Vec::from_iter(records.values().cloned());
         // In doubt a key is out.
@@ -347,7 +362,14 @@ impl Roster {
                         (false, _) => Role::Void,
                     };
                     let Applicant { name, nickname } = host.clone();
-                    let host = hosts.entry(*key).or_insert(Host { name, nickname, role });
+                    let lease = record.lease();
+                    let host = hosts.entry(*key).or_insert(Host {
+                        name,
+                        nickname,
+                        role,
+                        lease,
+                    });
+                    host.lease = host.lease.max(lease);
                     host.role = host.role.max(role);
                 }
                 // Nothing opens a cluster again, not even the revocation of the admin who has locked it.
@@ -357,7 +379,10 @@ impl Roster {
                         kept_at_lock.extend(keeps.iter());
                     }
                 }
-                Statement::Create | Statement::Revoke { .. } | Statement::Seen { .. } => {}
+                Statement::Create
+                | Statement::Expire { .. }
+                | Statement::Revoke { .. }
+                | Statement::Seen { .. } => {}
             }
         }
         let contested = revocations.of.keys().filter(|key| !sure.of.contains_key(key));
@@ -416,7 +441,10 @@ impl Roster {
         let next = self.with(presented.filter(is_admission));
         next.filter(|next| next.member(key).is_some())
             .map(Some)
-            .ok_or(Refusal::NotMember)
+            .ok_or_else(|| match self.expired_admission(key, chain) {
+                Some(_) => Refusal::Expired,
+                None => Refusal::NotMember,
+            })
     }
 
     /// Returns the admissions that lead from the recovery key to a host.
@@ -465,7 +493,7 @@ impl Roster {
         is_met: impl Fn(PeerName) -> bool,
     ) -> Statement {
         let counting = self.valid.iter().chain(self.revocations.of.values().flatten());
-        let mut signed = Vec::from_iter(counting.filter(|one| one.by == key));
+        let mut signed = Vec::from_iter(counting.filter(|one| one.by == key && !one.is_transient()));
         if size(signed.iter().copied()) > PLENTY {
             let by_others = BTreeSet::from_iter(self.valid.iter().filter_map(|one| match one.statement {
                 Statement::Admit { key: admitted, .. } if one.by != key => Some(admitted),
@@ -499,6 +527,7 @@ impl Roster {
         let is_new = |one: &&Arc<Record>| {
             ![admin, self.root].contains(&one.by)
                 && !matches!(one.statement, Statement::Seen { .. })
+                && !one.is_transient()
                 && !self.revocations.seen.contains(&(admin, one.digest))
         };
         let lines = BTreeSet::from_iter(self.valid.iter().filter(is_new).map(|one| one.digest));
@@ -544,7 +573,7 @@ impl Roster {
         self.root
     }
 
-    /// All hosts that were ever admitted.
+    /// All hosts that were ever admitted, except for ephemeral ones that have expired.
     #[must_use]
     pub fn hosts(&self) -> &BTreeMap<PublicKey, Host> {
         &self.hosts

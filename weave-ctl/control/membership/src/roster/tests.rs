@@ -27,6 +27,7 @@ fn admit(by: u8, number: u8, admin: bool) -> String {
     secret(by).sign(
         Purpose::Roster,
         &Statement::Admit {
+            ephemeral: None,
             key: key(number),
             host: host(number),
             admin,
@@ -280,12 +281,14 @@ fn an_admin_that_is_taken_over_cannot_undo_what_it_has_confirmed() {
 fn the_roster_counts_the_uses_of_a_token_and_a_revocation_ends_it() {
     let id = key(9).fingerprint();
     let invitation = |uses| Invitation {
+        absence: None,
         id,
         uses,
         expires: 1,
         is_admin: false,
     };
     let used = Statement::Admit {
+        ephemeral: None,
         key: key(5),
         host: host(5),
         admin: false,
@@ -345,6 +348,7 @@ fn a_token_is_refused_unless_it_is_complete() {
 #[test]
 fn ended_invitations_make_room_and_valid_ones_do_not() {
     let new = |expires| Invitation {
+        absence: None,
         id: key(1).fingerprint(),
         uses: 1,
         expires,

@@ -116,6 +116,9 @@ pub struct Invitation {
     pub expires: i64,
     /// Whether the hosts become admins.
     pub is_admin: bool,
+    /// Absence after which the hosts are removed, in seconds; `None` for permanent hosts. A removed host frees its use.
+    #[serde(default)]
+    pub absence: Option<u32>,
 }
 
 impl Invitation {

@@ -47,6 +47,12 @@ impl<'a> Decoder<'a> {
         }
     }
 
+    /// Returns the bytes that have not been read.
+    #[must_use]
+    pub fn rest(&self) -> &'a [u8] {
+        self.input.0
+    }
+
     /// Returns the next value, or `None` at the end of the input. After an error the decoder must not be
     /// used.
     ///

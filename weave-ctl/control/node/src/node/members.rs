@@ -1,12 +1,14 @@
 //! Effects of the roster on the other parts: connections, next hops, network policy, addresses and the disk.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use weave_ipam::IfReachable;
-use weave_membership::roster::{Applicant, Hex, PublicKey, Refusal};
+use weave_membership::roster::{Applicant, Fingerprint, PublicKey, Refusal, Roster};
 use weave_mesh::ConnId;
 use weave_mesh::core as mesh;
 use weave_mesh::message::Message;
+use weave_types::Now;
 use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 
@@ -18,6 +20,8 @@ use crate::{ConnectionCommand, Output, Reply, RequestError, RequestId, Save, Tim
 pub(super) const INTERNAL: RequestId = RequestId::MAX;
 /// Number of ticks for which all members must have been reachable before the addresses of a revoked host are taken over.
 const SETTLED_TICKS: u8 = 2;
+/// Time for which an expired host is kept out of the topology, in which hosts that have not heard of that may report it.
+const EXPIRED_EXCLUSION: Duration = Duration::from_secs(60);
 
 /// Client that waits until the credentials are saved.
 pub(crate) enum Waiting {
@@ -32,11 +36,45 @@ pub(crate) enum Waiting {
 pub(super) struct Effects {
     /// Peer names that were evicted at the last change.
     evicted: BTreeSet<PeerName>,
+    /// Names of the ephemeral members at the last change.
+    ephemeral: BTreeSet<PeerName>,
+    /// Ephemeral hosts that were removed recently, with the time.
+    expired: BTreeMap<PeerName, Now>,
+    /// Ephemeral members that have not been reachable since the last revocation.
+    uninformed: BTreeSet<PeerName>,
     waiting: Vec<Waiting>,
     /// Whether the last save has failed, and is repeated with the next tick.
     has_failed: bool,
     /// Number of ticks for which this host has been the one to take over addresses.
     settled: u8,
+}
+
+impl Effects {
+    /// Returns the names that are kept out of the topology and the address book.
+    fn excluded(&self) -> BTreeSet<PeerName> {
+        self.evicted.iter().chain(self.expired.keys()).copied().collect()
+    }
+
+    /// Notes the ephemeral members of a changed roster. Returns the names of those that have expired.
+    fn follow_ephemeral(&mut self, now: Now, roster: &Roster) -> BTreeSet<PeerName> {
+        let members = roster.hosts().values().filter(|host| host.is_member());
+        let ephemeral = members.filter(|host| host.lease.is_some()).map(|host| host.name);
+        let earlier = std::mem::replace(&mut self.ephemeral, ephemeral.collect());
+        let names = roster.names();
+        let expired = &earlier - &names;
+        self.expired.retain(|name, _| !names.contains(name));
+        self.expired.extend(expired.iter().map(|name| (*name, now)));
+        expired
+    }
+}
+
+/// Returns the names of all hosts in the roster, each with that of its lessor if it is ephemeral.
+fn lessors(roster: &Roster) -> weave_ipam::leases::Hosts {
+    let mut hosts = Vec::from_iter(roster.hosts().values());
+    // A member may have the name of a revoked host.
+    hosts.sort_by_key(|host| host.is_member());
+    let lessor = |host| roster.lessor_of(host).map(|lessor| lessor.name);
+    hosts.into_iter().map(|host| (host.name, lessor(host))).collect()
 }
 
 impl Node {
@@ -80,10 +118,20 @@ impl Node {
 
     /// Cuts off the peers that are not members.
     fn evict(&mut self, time: Time) {
-        let Some(evicted) = self.gossip.parts.trust.locked().map(|roster| roster.evicted()) else {
+        let ours = self.gossip.parts.trust.credentials();
+        let Some(ours) = ours.filter(|ours| ours.is_locked()).cloned() else {
             return;
         };
+        let evicted = ours.roster.evicted();
         let mut new = &evicted - &self.effects.evicted;
+        let was_excluded = self.effects.excluded();
+        let expired = self.effects.follow_ephemeral(time.now, &ours.roster);
+        if !new.is_empty() {
+            self.effects.uninformed.clone_from(&self.effects.ephemeral);
+        }
+        new.extend(&expired);
+        self.gossip
+            .with_allocator(time, |allocator, _| allocator.set_hosts(lessors(&ours.roster)));
         for (conn, name, why) in self.gossip.parts.trust.unwelcome() {
             tracing::info!(peer = %name, error = %why, "disconnecting");
             self.close(time, conn, ConnectionError::other(why));
@@ -94,16 +142,17 @@ impl Node {
             let known = remembered.map(|peer| peer.addresses.clone()).unwrap_or_default();
             let targets = known.iter().flat_map(|at| self.gossip.mesh.direct_at(*at));
             let targets = Vec::from_iter(targets.map(str::to_owned));
-            if !targets.is_empty() && evicted.contains(&name) {
+            if !targets.is_empty() && (evicted.contains(&name) || expired.contains(&name)) {
                 self.saving.retarget(INTERNAL, TargetChange::Forget(targets));
             }
             self.paths.evict(name, &known);
             self.gossip
                 .names(time, |names, out| names.channel().mark_departed(out, name));
         }
-        if self.effects.evicted != evicted {
-            self.effects.evicted.clone_from(&evicted);
-            self.gossip.handle(time, mesh::Input::Exclude(evicted));
+        self.effects.evicted = evicted;
+        let excluded = self.effects.excluded();
+        if excluded != was_excluded {
+            self.gossip.handle(time, mesh::Input::Exclude(excluded));
         }
     }
 
@@ -119,9 +168,9 @@ impl Node {
         &mut self,
         time: Time,
         conn: ConnId,
-        (key, secret, host): (PublicKey, Hex<16>, Applicant),
+        (key, token, host): (PublicKey, Fingerprint, Applicant),
     ) {
-        match self.gossip.parts.trust.redeem(time.unix_s(), key, secret, host) {
+        match self.gossip.parts.trust.redeem(time.unix_s(), key, token, host) {
             Ok(()) => self.effects.waiting.push(Waiting::Applicant(conn)),
             Err(why) => self.connection(ConnectionCommand::Joined(conn, Err(why))),
         }
@@ -166,6 +215,21 @@ impl Node {
     pub(super) fn tick_roster(&mut self, time: Time) {
         self.gossip.parts.trust.is_unsaved |= self.effects.has_failed;
         self.gossip.trust(time, |trust, out| trust.enrol(out));
+        let Effects {
+            expired,
+            uninformed,
+            ephemeral,
+            ..
+        } = &mut self.effects;
+        uninformed.retain(|name| ephemeral.contains(name) && self.gossip.mesh.peer(*name).is_none());
+        if expired
+            .extract_if(.., |_, at| *at + EXPIRED_EXCLUSION <= time.now)
+            .count()
+            > 0
+        {
+            self.gossip
+                .handle(time, mesh::Input::Exclude(self.effects.excluded()));
+        }
         let owners = self.gossip.owners();
         let abandoned = &owners & &self.effects.evicted;
         let is_heir = !abandoned.is_empty() && self.is_heir(&owners);
@@ -183,16 +247,20 @@ impl Node {
         }
     }
 
-    /// Returns whether this host takes over the addresses of revoked hosts. The one with the lowest name does, but only while
-    /// all others are reachable: one that is not may still get addresses from a revoked host.
+    /// Returns whether this host takes over the addresses of revoked hosts. The permanent one with the lowest name does, but
+    /// only while all others are reachable: one that is not may still get addresses from a revoked host. Some ephemeral host
+    /// may be absent at any time, so each of these need only have been reachable once.
     fn is_heir(&self, owners: &BTreeSet<PeerName>) -> bool {
         let roster = self.gossip.parts.trust.locked();
         let members = roster.map(|roster| roster.names()).unwrap_or_default();
+        let members = &members - &self.effects.ephemeral;
+        let owners = &(owners - &self.effects.ephemeral);
         let is_present = |peer: &&PeerName| self.mesh().peer(**peer).is_some();
         let mut others = members
             .union(owners)
             .filter(|peer| !self.effects.evicted.contains(peer));
         others.all(|peer| is_present(&peer) || self.mesh().has_left(*peer))
+            && self.effects.uninformed.is_empty()
             && members.iter().find(is_present) == Some(&self.identity.name)
     }
 }

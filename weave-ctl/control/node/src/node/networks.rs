@@ -81,14 +81,13 @@ impl Node {
             self.gossip
                 .with_allocator(time, |allocator, out| allocator.prepare_ring(out));
         }
-        let wanted = self.gossip.with(time, CHANNEL, |parts, out| {
+        let needs = self.gossip.with(time, CHANNEL, |parts, out| {
             let allocator = parts.addresses.as_ref()?.allocator();
             Some(parts.networks.as_mut()?.poll(out, allocator))
         });
-        for (donor, subnet) in wanted.unwrap_or_default() {
-            self.gossip.with_allocator(time, |allocator, out| {
-                allocator.request_reserve(out, donor, subnet.range())
-            });
+        if let Some(needs) = needs {
+            self.gossip
+                .with_allocator(time, |allocator, out| allocator.balance(out, &needs));
         }
         self.output_networks();
     }

@@ -36,6 +36,7 @@ enum When {
 
 impl Node {
     pub(super) fn on_request(&mut self, time: Time, id: RequestId, request: Request) {
+        self.check_lease(time);
         let when = match &mut self.stage {
             Stage::Starting { delayed, .. } if request.waits_for_start() && delayed.len() < MAX_PENDING => {
                 return delayed.push((id, request));
@@ -136,6 +137,10 @@ impl Node {
             }),
             Request::Network(request) => self.ask_networks(time, id, request).map(|()| When::Later),
             Request::Depart => self.depart(time),
+            Request::Leave => {
+                self.leave(id);
+                Ok(When::Later)
+            }
             Request::RemovePeer { peer, force } => self.remove_peer(time, id, &peer, force),
             Request::Connect(targets) => Ok(self.queue_targets(id, TargetChange::Connect(targets))),
             Request::Forget(peers) => Ok(self.queue_targets(id, TargetChange::Forget(peers))),
@@ -216,6 +221,7 @@ impl Node {
             Request::Started => Ok(When::Now(().into())),
             Request::Report(detail) => {
                 let sources = Sources {
+                    lease_left: self.lease_left(time),
                     time,
                     config: &self.config,
                     identity: &self.identity,

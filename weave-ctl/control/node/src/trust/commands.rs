@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use weave_api_types::v1::cluster::{self, InvitationList, Locked, Recovered, Revoked};
+use weave_membership::lease::MIN_ABSENCE;
 use weave_membership::roster::token::Invitation;
 use weave_membership::roster::{
     Credentials, Fingerprint, PublicKey, Purpose, Role, Roster, SecretKey, Statement,
@@ -31,6 +32,8 @@ pub enum TrustRequest {
         uses: u32,
         seconds: u32,
         is_admin: bool,
+        /// Absence after which the hosts are removed, in seconds; `None` for permanent hosts.
+        absence: Option<u32>,
     },
     Invitations,
     /// Withdraws the token whose ID begins like this.
@@ -97,6 +100,15 @@ fn check_admin(ours: &Credentials) -> Result<(), String> {
     })
 }
 
+fn check_absence(absence: Option<u32>, is_admin: bool) -> Result<(), String> {
+    let least = MIN_ABSENCE.as_secs();
+    match absence {
+        Some(_) if is_admin => Err("an ephemeral host cannot be an admin".to_owned()),
+        Some(seconds) if u64::from(seconds) < least => Err(format!("the absence must be at least {least}s")),
+        _ => Ok(()),
+    }
+}
+
 /// Returns the nicknames of the members, other than `except`, that cannot hear of a change.
 fn unreachable(around: &Surroundings<'_>, roster: &Roster, except: Option<PeerName>) -> Vec<String> {
     let absent = roster.hosts().values().filter(|host| {
@@ -126,7 +138,9 @@ impl Trust {
                 uses,
                 seconds,
                 is_admin,
+                absence,
             } => {
+                check_absence(absence, is_admin)?;
                 check_admin(&ours)?;
                 self.locked().ok_or(NOT_LOCKED)?;
                 let expires = around.now.saturating_add(seconds.into());
@@ -135,6 +149,7 @@ impl Trust {
                     uses,
                     expires,
                     is_admin,
+                    absence,
                 };
                 let is_added = self
                     .change()
@@ -151,6 +166,7 @@ impl Trust {
                         uses: uses.try_into().unwrap_or(u32::MAX),
                         seconds: one.expires.abs_diff(around.now).try_into().unwrap_or(u32::MAX),
                         is_admin: one.is_admin,
+                        absence_seconds: one.absence,
                     })
                 };
                 let invitations = ours.invitations.iter().filter_map(valid).collect();
@@ -167,6 +183,9 @@ impl Trust {
             }
             TrustRequest::Revoke { host, recovery } => self.revoke(around, &ours, &host, recovery.as_ref()),
             TrustRequest::Lock { force } => self.lock(around, &ours, force),
+            TrustRequest::Recover(_) if self.key.is_ephemeral() => {
+                Err("an ephemeral host cannot be an admin: run this on a permanent one".to_owned())
+            }
             TrustRequest::Recover(recovery) => {
                 check_recovery(&ours.roster, &recovery)?;
                 let admission = Statement::admit_admin(ours.key.public(), self.own.clone());

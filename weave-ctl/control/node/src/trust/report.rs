@@ -1,6 +1,8 @@
 //! The part of the report about host keys.
 
-use weave_api_types::hosts::{Cluster, Host};
+use std::time::Duration;
+
+use weave_api_types::hosts::{Cluster, Host, Lease};
 use weave_membership::roster::{Refusal, Role};
 use weave_types::name::PeerName;
 
@@ -20,7 +22,12 @@ impl Trust {
         }
     }
 
-    pub(crate) fn report(&self, around: &Surroundings<'_>, detail: Detail) -> Option<Cluster> {
+    pub(crate) fn report(
+        &self,
+        around: &Surroundings<'_>,
+        detail: Detail,
+        lease_left: Duration,
+    ) -> Option<Cluster> {
         let ours = self.credentials()?;
         let mesh = around.mesh;
         let roster = &ours.roster;
@@ -42,7 +49,10 @@ impl Trust {
             }
         };
         let admitted = roster.hosts().iter().map(|(key, host)| {
-            let role = format!("{:?}", host.role).to_lowercase();
+            let role = match host.lease {
+                Some(_) if host.is_member() => "ephemeral".to_owned(),
+                _ => format!("{:?}", host.role).to_lowercase(),
+            };
             let nickname = host.nickname.clone();
             row(nickname, host.name, key.to_string(), &role, host.is_member())
         });
@@ -70,6 +80,13 @@ impl Trust {
             key: ours.key.public().to_string(),
             locked: ours.is_locked(),
             shut_out: self.shut_out(),
+            lease: ours.own().and_then(|own| {
+                Some(Lease {
+                    lessor: roster.lessor_of(own)?.nickname.clone(),
+                    absence_seconds: own.lease?.absence().as_secs(),
+                    seconds_left: lease_left.as_secs(),
+                })
+            }),
             warnings,
             hosts,
         })

@@ -66,7 +66,6 @@ pub(super) fn node(
             range: ipam.range,
             default_subnet: ipam.default_subnet,
             init: ipam.init.clone(),
-            reclaim_after: ipam.reclaim_after,
         }),
         ipv6: options.ipv6(),
         domain: options.dns.as_ref().map(|dns| dns.domain.clone()),

@@ -8,7 +8,6 @@ use weave_config::{Config, Layer, NO_PREFIX, Origin, Resolved};
 use weave_daemon::options::{IpamOptions, LaunchOptions, PolicyOptions};
 use weave_daemon::saved_password::SavedPassword;
 use weave_ipam::mode::InitMode;
-use weave_ipam::reclaim::MIN_RECLAIM_AFTER;
 use weave_kube::settings::Settings;
 use weave_membership::roster::token::TOKEN_PREFIX;
 use weave_node_handle::peer_names::ParsedPeers;
@@ -25,8 +24,6 @@ use crate::{Env, Failure, own_address};
 
 /// Maximum number of values of `advertise-address`. It leaves room for other addresses in gossip and in tokens.
 const MAX_ADVERTISED: usize = 4;
-/// Longest value of `reclaim-after`: ten years.
-const MAX_RECLAIM_AFTER: Duration = Duration::from_hours(10 * 365 * 24);
 
 /// Returns a failure. Scripts get the prefix that Weave Net's log gives to fatal errors.
 pub(super) fn fatal(text: impl std::fmt::Display) -> Failure {
@@ -333,13 +330,6 @@ fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, Inval
             ),
         ));
     }
-    let reclaim_after = config.reclaim_after.map(|after| after.0);
-    if reclaim_after.is_some_and(|after| !(MIN_RECLAIM_AFTER..=MAX_RECLAIM_AFTER).contains(&after)) {
-        return Err(invalid(
-            &["reclaim-after"],
-            "--reclaim-after: expected a duration of at least a minute, like 1h or 30m",
-        ));
-    }
     Ok(Some(IpamOptions {
         range,
         range_is_default: effective
@@ -355,6 +345,5 @@ fn ipam(config: &Config, effective: &Layer) -> Result<Option<IpamOptions>, Inval
         },
         default_subnet,
         init,
-        reclaim_after,
     }))
 }

@@ -511,7 +511,6 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
         "dns-listen-address = '1'",
         "ipalloc-init = 'what'",
         "ipalloc-default-subnet = '10.32.0.0/24'",
-        "reclaim-after = '1s'",
         "status-addr = '127.0.0.1:6783'",
         "metrics-addr = ':6784'",
         "port = 6782",

@@ -332,6 +332,14 @@ impl Datapath {
         &self.maps
     }
 
+    /// Sets the time since boot from which the programs stop this host's frames; `None` for never.
+    ///
+    /// # Errors
+    /// If the kernel refuses to write the map.
+    pub fn set_lease_end(&mut self, end: Option<std::time::Duration>) -> Result<(), DatapathError> {
+        Ok(self.maps.set_lease_end(end)?)
+    }
+
     /// Detaches the programs from a container's interface, and removes its map entries and the MAC addresses behind it.
     ///
     /// # Errors

@@ -106,8 +106,9 @@ impl MapLayout {
 /// Entries of `MACS` and `OWNERS` for each container. Those of an ended one stay for a while, and IPv6 needs its own.
 const ENTRIES_PER_CONTAINER: u32 = 2;
 
-const MAPS: [MapLayout; 17] = [
+const MAPS: [MapLayout; 18] = [
     MapLayout::of::<u32, u64>("GENERATION", 1),
+    MapLayout::of::<u32, u64>("LEASE", 1),
     MapLayout::of::<u32, Config>("CONFIG", 1),
     MapLayout::for_containers::<MacKey, MacEntry>("MACS"),
     MapLayout::of::<u32, NextHop>("PEERS", MAX_PEERS),

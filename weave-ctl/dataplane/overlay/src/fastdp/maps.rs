@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBuf};
 use weave_common::multicast::Listener;
@@ -22,6 +22,7 @@ pub struct Maps {
     /// Value last written to `generation`, each change of which invalidates the flow cache of the BPF programs. It
     /// starts at the Unix time in nanoseconds, so that it differs from all values of earlier daemons.
     last_generation: u64,
+    lease: Array<MapData, u64>,
     config: Array<MapData, Config>,
     /// Configuration as last written, or `None` while only the adopted one is in use.
     written_config: Option<Config>,
@@ -109,6 +110,7 @@ impl Maps {
         Ok(Self {
             generation: open(bpf_dir, "GENERATION")?,
             last_generation: UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64,
+            lease: open(bpf_dir, "LEASE")?,
             config: open(bpf_dir, "CONFIG")?,
             written_config: None,
             config_repaired: 0,
@@ -136,6 +138,20 @@ impl Maps {
             .set(0, self.last_generation, 0)
             .map_err(failed("GENERATION"))?;
         result
+    }
+
+    /// Returns the time since boot from which the programs stop this host's frames; `None` for never.
+    ///
+    /// # Errors
+    /// If the kernel refuses to read the map.
+    pub fn lease_end(&self) -> Result<Option<Duration>, MapsError> {
+        let nanos = self.lease.get(&0, 0).map_err(failed("LEASE"))?;
+        Ok((nanos != 0).then(|| Duration::from_nanos(nanos)))
+    }
+
+    pub(super) fn set_lease_end(&mut self, end: Option<Duration>) -> Result<(), MapsError> {
+        let nanos = end.map_or(0, |end| u64::try_from(end.as_nanos()).unwrap_or(u64::MAX).max(1));
+        self.lease.set(0, nanos, 0).map_err(failed("LEASE"))
     }
 
     /// Returns the configuration as the BPF programs see it.

@@ -171,6 +171,9 @@ pub struct Invitation {
     pub seconds: u32,
     /// Whether the hosts become admins.
     pub is_admin: bool,
+    /// Makes the hosts ephemeral: they are removed after an absence of this many seconds, at least 30.
+    #[serde(default)]
+    pub absence_seconds: Option<u32>,
 }
 operation!(Invitation => Done, Route::post("/v1/invitations/add", Access::Operator).secret());
 
@@ -188,11 +191,15 @@ pub struct InvitationList {
 impl fmt::Display for InvitationList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rows = self.invitations.iter().map(|one| {
-            let role = if one.is_admin { "admin" } else { "member" };
+            let role = match one.absence_seconds {
+                Some(seconds) => format!("ephemeral ({})", units::duration(seconds.into())),
+                None if one.is_admin => "admin".to_owned(),
+                None => "member".to_owned(),
+            };
             let left = units::duration(one.seconds.into());
             [
                 format!("{:.8}", one.id),
-                role.to_owned(),
+                role,
                 one.uses.to_string(),
                 format!("in {left}"),
             ]

@@ -1,0 +1,194 @@
+//! Ephemeral hosts that come and go in a cluster with host keys.
+
+use weave_ipam::mode::InitMode;
+use weave_membership::roster::{Applicant, Credentials, Hex, Purpose, Roster, SecretKey, Statement};
+use weave_node::{AddressUse, TrustRequest};
+use weave_types::address::Address;
+
+use crate::{ClientRequest, Daemon, Launch, Settings, World, name};
+
+/// Number of permanent hosts. The first is the admin.
+pub const PERMANENT: usize = 3;
+/// Absence after which an ephemeral host is removed, in seconds.
+pub const ABSENCE: u32 = 30;
+/// ID of the admin's token.
+const TOKEN: Hex<16> = Hex([1; 16]);
+
+fn key(node: usize) -> SecretKey {
+    Hex::hash_of(&node.to_be_bytes()).into()
+}
+
+fn applicant(node: usize) -> Applicant {
+    Applicant {
+        name: name(node),
+        nickname: format!("host{node}"),
+    }
+}
+
+/// What a permanent host stores.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Footprint {
+    ring_entries: usize,
+    roster_records: usize,
+    /// Keys in the store, and peers in the address book.
+    saved: (Vec<String>, usize),
+    nicknames: usize,
+    peers: usize,
+}
+
+impl World<Daemon> {
+    /// Launches the permanent hosts, each with a container, and issues a token for ephemeral ones.
+    #[must_use]
+    pub fn with_ephemeral_token(seed: u64, ephemeral: usize) -> Self {
+        let settings = Settings {
+            seed,
+            peers: PERMANENT + ephemeral,
+            discovery: true,
+            conn_limit: 0,
+            same_short_id: false,
+        };
+        let mut world = Self::with_daemons(settings, |_| Launch {
+            range: "10.32.0.0/12".parse().unwrap(),
+            init: InitMode::Consensus(None),
+            has_password: false,
+            has_fast_path: true,
+        });
+        for host in &mut world.nodes {
+            host.default_subnet = "10.32.0.0/13".parse().unwrap();
+        }
+        let created = Roster::create(&Hex([7; 32]).into(), (key(0).public(), applicant(0))).unwrap();
+        let admit = |node| {
+            key(0).sign(
+                Purpose::Roster,
+                &Statement::admit_member(key(node).public(), applicant(node)),
+            )
+        };
+        let admissions = Vec::from_iter((1..PERMANENT).map(admit));
+        let roster = created.with(admissions.iter().map(String::as_str)).unwrap();
+        for node in 0..PERMANENT {
+            world.nodes[node].set_credentials(Credentials::new(key(node), roster.clone()));
+            world.launch(node, &[0][..node.min(1)]);
+        }
+        for node in 0..PERMANENT {
+            world.start_container(node, "lasting");
+        }
+        let invite = TrustRequest::Invite {
+            id: TOKEN,
+            uses: 100,
+            seconds: u32::MAX,
+            is_admin: false,
+            absence: Some(ABSENCE),
+        };
+        world.send_request(0, ClientRequest::Trust(serde_json::to_string(&invite).unwrap()));
+        world.run(1);
+        world
+    }
+
+    /// Has the admin admit a host with the token, and launches that.
+    pub fn join_ephemeral(&mut self, node: usize) {
+        self.apply(0, (key(node).public(), TOKEN, applicant(node)));
+        let roster = |world: &Self| world.nodes[0].saved_credentials().unwrap().roster.clone();
+        self.wait_briefly("an admission", |world| {
+            roster(world).member(key(node).public()).map(drop)
+        });
+        let credentials = Credentials::new(key(node), roster(self));
+        self.nodes[node].set_credentials(credentials);
+        self.launch(node, &[0]);
+    }
+
+    /// Attaches a container, and returns its address.
+    pub fn start_container(&mut self, node: usize, id: &str) -> Address {
+        self.send_request(node, ClientRequest::Allocate(id.to_owned()));
+        let address = self.wait_briefly("an address", |world| {
+            let mut owned = world.ledger.addresses_owned_at(node);
+            owned.find(|(_, owner)| *owner == id).map(|(address, _)| address)
+        });
+        self.attach(node, id, address);
+        address
+    }
+
+    /// Runs until `probe` has a result, which is checked ten times a second for a minute.
+    fn wait_briefly<T>(&mut self, what: &str, probe: impl Fn(&Self) -> Option<T>) -> T {
+        for _ in 0..600 {
+            if let Some(result) = probe(self) {
+                return result;
+            }
+            self.run_for(std::time::Duration::from_millis(100));
+        }
+        self.fail(&format!("no {what}"))
+    }
+
+    /// Returns whether the kernel of a host lets it use an address now.
+    #[must_use]
+    pub fn may_use(&self, node: usize, address: Address) -> bool {
+        match &self.nodes[node].containers.allowed {
+            None | Some(AddressUse::Unlimited) => true,
+            Some(AddressUse::Forbidden) => false,
+            Some(AddressUse::Leased { until, ranges }) => {
+                self.now < *until && ranges.iter().any(|range| range.contains(address))
+            }
+        }
+    }
+
+    /// Returns what a host stores.
+    #[must_use]
+    pub fn footprint(&self, node: usize) -> Footprint {
+        let host = &self.nodes[node];
+        let values = host.saved_values();
+        let address_book = values[weave_node::KNOWN_PEERS_KEY].as_array().unwrap();
+        Footprint {
+            ring_entries: host.allocator().sizes().entries,
+            roster_records: host.saved_credentials().unwrap().roster.keys().len(),
+            saved: (values.keys().cloned().collect(), address_book.len()),
+            nicknames: host.allocator().sizes().nicknames,
+            peers: host.node().mesh().peers().count(),
+        }
+    }
+
+    /// Lets an ephemeral host join and run a container with a name. Every third one leaves, and the others vanish.
+    fn come_and_go(&mut self, node: usize) {
+        self.join_ephemeral(node);
+        self.start_container(node, "job");
+        let name = format!("job{node}");
+        self.send_request(node, ClientRequest::Name { name, exists: true });
+        self.run(2);
+        if node.is_multiple_of(3) {
+            self.send_request(node, ClientRequest::Leave);
+            self.run(1);
+        }
+        self.crash(node);
+        self.scrap(node);
+    }
+}
+
+/// Lets this number of ephemeral hosts come and go in a row, after a first one. Returns a summary.
+///
+/// # Panics
+/// If a permanent host stores more at the end than after the first of them.
+#[must_use]
+pub fn churn(seed: u64, hosts: usize) -> String {
+    let mut world = World::with_ephemeral_token(seed, 1 + hosts);
+    let settle = |world: &mut World<Daemon>| {
+        // Unused blocks return within two minutes.
+        world.run(u64::from(ABSENCE) + 150);
+        Vec::from_iter((0..PERMANENT).map(|node| world.footprint(node)))
+    };
+    world.come_and_go(PERMANENT);
+    let before = settle(&mut world);
+    let mut most = 0;
+    for node in (PERMANENT + 1..).take(hosts) {
+        world.come_and_go(node);
+        most = most.max(world.footprint(0).ring_entries);
+    }
+    let after = settle(&mut world);
+    assert_eq!(after, before, "seed {seed}");
+    world.start_container(0, "last");
+    let Footprint {
+        ring_entries,
+        roster_records,
+        ..
+    } = after[0];
+    format!(
+        "{hosts} ephemeral hosts: {ring_entries} ring entries (at most {most}) and {roster_records} roster records, as before"
+    )
+}

@@ -1,0 +1,277 @@
+//! Blocks of address space that follow the need (control.md 1.21): their size, the reserve with which a host starts
+//! containers while it is cut off, and the return of what it does not use.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tracing::debug;
+use weave_mesh::channel::ChannelContext;
+use weave_types::Now;
+use weave_types::address::{Cidr, Range};
+use weave_types::name::PeerName;
+
+use super::allocator::Allocator;
+use super::gossip::broadcast;
+use super::message::Unicast;
+use super::mode::InitMode;
+use super::ring::Entry;
+use super::space::span;
+
+/// Size of a host's first block in a subnet of at least 4,096 addresses.
+const FIRST_BLOCK: u32 = 64;
+const MIN_BLOCK: u32 = 4;
+const MAX_BLOCK: u32 = 1024;
+/// Factor by which a range must be larger than a block to count as the one from which the block was cut.
+const SOURCE_FACTOR: u32 = 4;
+/// Number of free addresses that a host must have to be asked for a reserve. Without it, hosts would trade the last ones.
+const MIN_FREE: u32 = 8;
+/// First and longest delay before a request is repeated.
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(300);
+/// Interval at which unused blocks are returned.
+const RETURN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Space that a host keeps besides a reserve in the subnets of its addresses.
+#[derive(Debug, Default)]
+pub struct Needs {
+    /// Further subnets with a reserve.
+    pub subnets: Vec<Cidr>,
+    /// Range that is not returned, although it is unused.
+    pub kept: Option<Range>,
+    /// Subnet of which this host wants half, with its owner.
+    pub wanted: Option<(PeerName, Cidr)>,
+}
+
+/// Requests that have not been met yet.
+#[derive(Debug, Default)]
+pub(super) struct Blocks {
+    /// Time of the last request ahead of need, and the delay until the next one, by donor and subnet.
+    asked: BTreeMap<(PeerName, Cidr), (Now, Duration)>,
+    /// Time of the unanswered request for waiting allocations, by subnet.
+    pub(crate) awaited: BTreeMap<Cidr, Now>,
+    next_return: Option<Now>,
+}
+
+impl Allocator {
+    /// Returns the size of this host's next block in a subnet: about as many addresses as it needs there already.
+    fn block_size(&self, subnet: Cidr) -> u32 {
+        let size = subnet.range().size();
+        let waiting = self.pending.allocates.iter();
+        let waiting = waiting.filter(|one| self.source_of(one.subnet) == subnet).count();
+        let needed = self
+            .space
+            .count_used(subnet.range())
+            .saturating_add(waiting as u32);
+        let smallest = (size / FIRST_BLOCK).clamp(MIN_BLOCK, FIRST_BLOCK);
+        let largest = (size / 8).clamp(smallest, MAX_BLOCK);
+        needed.clamp(smallest, largest).next_power_of_two()
+    }
+
+    /// Asks a peer for `count` addresses of a subnet. Returns whether a route leads there.
+    fn request_block(&self, out: &mut dyn ChannelContext, donor: PeerName, subnet: Cidr, count: u32) -> bool {
+        let request = if out.is_weave_net(donor) {
+            Unicast::SpaceRequest(subnet.range())
+        } else {
+            Unicast::BlockRequest(subnet.range(), count)
+        };
+        self.send(out, donor, &request).is_ok()
+    }
+
+    /// Asks for a block for allocations that wait, unless one is on its way.
+    pub(super) fn request_space(&mut self, out: &mut dyn ChannelContext, subnet: Cidr) {
+        let now = out.now();
+        let awaited = self.blocks.awaited.get(&subnet);
+        if awaited.is_some_and(|since| now < *since + FIRST_DELAY) {
+            return;
+        }
+        let count = self.block_size(subnet);
+        let donors = self.ring.peers_with_space(subnet.range(), &mut self.rng);
+        // Free counts are estimates, so after a tick all donors have their chance.
+        let lessor = self.lessor().filter(|_| self.pending.allocates_since.is_none());
+        let lessor = lessor.filter(|lessor| self.donor(out, subnet, count) == Some(*lessor));
+        let mut donors = lessor.into_iter().chain(donors);
+        if donors.any(|donor| self.request_block(out, donor, subnet, count)) {
+            self.blocks.awaited.insert(subnet, now);
+        }
+    }
+
+    /// Returns a reachable, permanent weave host with a range in the subnet that has at least `least` free addresses: this
+    /// host's lessor, to which blocks return, or else the one with the most.
+    fn donor(&self, out: &dyn ChannelContext, subnet: Cidr, least: u32) -> Option<PeerName> {
+        let all = self.ring.range;
+        let range = span(
+            subnet.range().start.max(all.start),
+            subnet.range().end.min(all.end),
+        );
+        if range.start >= range.end {
+            return None;
+        }
+        let lessor = self.lessor();
+        let parts = self.ring.within(range);
+        let free = parts.map(|(part, entry)| (entry.free.min(part.size()), entry));
+        let enough = free.filter(|(free, entry)| *free >= least && self.is_partner(out, entry));
+        let best = enough.max_by_key(|(free, entry)| (Some(entry.peer) == lessor, *free));
+        best.map(|(_, entry)| entry.peer)
+    }
+
+    /// Returns whether this host exchanges blocks with the owner of an entry when no allocation waits.
+    fn is_partner(&self, out: &dyn ChannelContext, entry: &Entry) -> bool {
+        entry.peer != self.config.name
+            && entry.lessor.is_none()
+            && out.is_known(entry.peer)
+            && !out.is_weave_net(entry.peer)
+            && !self.in_conflict(entry.peer)
+    }
+
+    /// Returns whether this host may change its ranges although nobody has asked for that.
+    fn may_rearrange(&self) -> bool {
+        let lifecycle = &self.lifecycle;
+        let is_frozen = lifecycle.stopping || lifecycle.read_only || self.is_paused();
+        self.current_ring().is_some() && !is_frozen && !self.awaits_claims() && self.pending.count() == 0
+    }
+
+    /// Fills this host's reserves, and returns the blocks that it does not need. Must be called after changes of the ring
+    /// or the addresses, and every few seconds.
+    pub fn balance(&mut self, out: &mut dyn ChannelContext, needs: &Needs) {
+        // An observer stays without space until it has a container.
+        let is_observer = self.config.mode == InitMode::Observer && !self.is_ephemeral();
+        if !self.may_rearrange() || is_observer && !self.ring.owns(self.config.name) {
+            return;
+        }
+        let used = self.owned.addresses().map(|(_, cidr)| cidr.network());
+        let subnets = used.chain(needs.subnets.iter().copied());
+        let subnets = subnets.filter(|subnet| subnet.prefix_len <= 30);
+        let subnets = BTreeSet::from_iter(subnets.map(|subnet| self.source_of(subnet)));
+        self.fill_reserves(out, &subnets, needs.wanted);
+        let now = out.now();
+        if *self.blocks.next_return.get_or_insert(now + RETURN_INTERVAL) <= now {
+            self.blocks.next_return = Some(now + RETURN_INTERVAL);
+            self.return_unused(out, &subnets, needs.kept);
+        }
+    }
+
+    fn fill_reserves(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        subnets: &BTreeSet<Cidr>,
+        wanted: Option<(PeerName, Cidr)>,
+    ) {
+        let shortage = |&subnet: &Cidr| {
+            let count = self.block_size(subnet);
+            let least = match self.space.count_free(subnet.host_range()) {
+                0 => MIN_FREE,
+                free if free < count / 2 => (2 * count).max(MIN_FREE),
+                _ => return None,
+            };
+            Some((self.donor(out, subnet, least)?, subnet, count))
+        };
+        let mut missing = Vec::from_iter(subnets.iter().filter_map(shortage));
+        missing.extend(wanted.map(|(donor, subnet)| (donor, subnet, subnet.range().size() / 2)));
+        let now = out.now();
+        let earlier = std::mem::take(&mut self.blocks.asked);
+        for (donor, subnet, count) in missing {
+            let delay = match earlier.get(&(donor, subnet)) {
+                Some(&(at, delay)) if now < at + delay => {
+                    self.blocks.asked.insert((donor, subnet), (at, delay));
+                    continue;
+                }
+                Some(&(_, delay)) => MAX_DELAY.min(delay * 2),
+                None => FIRST_DELAY,
+            };
+            self.blocks.asked.insert((donor, subnet), (now, delay));
+            self.request_block(out, donor, subnet, count);
+        }
+    }
+
+    /// Returns the entry from which a block was probably cut: the nearest one below that is much larger, as donors give
+    /// their highest addresses. `None` if the range is no block.
+    fn source_of_block(&self, block: Range) -> Option<&Entry> {
+        if block.size() > MAX_BLOCK {
+            return None;
+        }
+        let below = self
+            .ring
+            .entries
+            .partition_point(|entry| entry.token <= block.start);
+        let mut pairs = self.ring.entries[..below].windows(2).rev();
+        let source = pairs.find(|pair| pair[1].token - pair[0].token > SOURCE_FACTOR * block.size());
+        source.map(|pair| &pair[0])
+    }
+
+    /// Returns whether a block is unused, and all reserves are large enough without it.
+    fn is_surplus(&self, block: Range, subnets: &BTreeSet<Cidr>) -> bool {
+        let leaves_reserve = |subnet: &Cidr| {
+            let hosts = subnet.host_range();
+            let lost = block
+                .end
+                .min(hosts.end)
+                .saturating_sub(block.start.max(hosts.start));
+            // More than the level at which the reserve is filled, or the block would come back at once.
+            lost == 0 || self.space.count_free(hosts) - lost >= self.block_size(*subnet) * 3 / 4
+        };
+        self.space.count_free(block) == block.size()
+            && !self.containers.may_use(block)
+            && subnets.iter().all(leaves_reserve)
+    }
+
+    fn return_unused(&mut self, out: &mut dyn ChannelContext, subnets: &BTreeSet<Cidr>, kept: Option<Range>) {
+        let us = self.config.name;
+        let ours = self.ring.spans().filter(|(_, entry)| entry.peer == us);
+        let ours = Vec::from_iter(ours.map(|(block, _)| block));
+        let mut has_returned = false;
+        for block in ours {
+            if kept.is_some_and(|kept| kept.overlaps(block)) || !self.is_surplus(block, subnets) {
+                continue;
+            }
+            let source = self
+                .source_of_block(block)
+                .filter(|entry| self.is_partner(out, entry));
+            let receiver = self.lessor().or(source.map(|entry| entry.peer));
+            if let Some(receiver) = receiver.filter(|receiver| out.is_known(*receiver)) {
+                debug!(range = %block, peer = %receiver, "returning unused address space");
+                self.space.remove(block);
+                self.grant(block, receiver);
+                has_returned = true;
+            }
+        }
+        if has_returned {
+            broadcast(out);
+            self.finish();
+        }
+    }
+
+    /// Joins adjacent entries of this host, except for blocks that it may yet return to another.
+    pub(super) fn join_entries(&mut self, out: &dyn ChannelContext) {
+        let us = self.config.name;
+        if !self.has_host_keys() || self.is_ephemeral() || !self.may_rearrange() {
+            return;
+        }
+        // A host that has met no other owner may have an outdated ring, which must not prevail.
+        let others = self
+            .ring
+            .entries
+            .iter()
+            .filter(|e| e.peer != us && e.lessor != Some(us));
+        let mut others = others.peekable();
+        if others.peek().is_some() && !others.any(|entry| out.is_known(entry.peer)) {
+            return;
+        }
+        let mut index = 1;
+        while let Some([previous, entry]) = self.ring.entries.get(index - 1..=index) {
+            let end = self
+                .ring
+                .entries
+                .get(index + 1)
+                .map_or(self.ring.range.end, |next| next.token);
+            let is_borrowed = || {
+                let source = self.source_of_block(span(entry.token, end));
+                source.is_some_and(|source| source.peer != us && source.lessor.is_none())
+            };
+            if previous.peer == us && entry.peer == us && !is_borrowed() {
+                self.ring.join_with_previous(index);
+            } else {
+                index += 1;
+            }
+        }
+    }
+}

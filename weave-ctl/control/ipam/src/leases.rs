@@ -1,0 +1,111 @@
+//! Address space of ephemeral hosts (control.md 1.22). It is leased from the admin that has admitted the host, its *lessor*.
+//!
+//! # Invariants
+//! - Each entry of an ephemeral host names the lessor, who therefore recognises it after the host has been forgotten.
+//! - An ephemeral host gives space to nobody but its lessor, so a takeover by the lessor takes nothing from a third host.
+//! - An ephemeral host without a lease allocates nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_mesh::channel::ChannelContext;
+use weave_mesh::reconcile::hash;
+use weave_types::address::Range;
+use weave_types::name::PeerName;
+
+use super::allocator::Allocator;
+use super::space::merge_adjacent;
+
+/// Hosts that the roster lists, each with its lessor if it is ephemeral.
+pub type Hosts = BTreeMap<PeerName, Option<PeerName>>;
+
+/// What the allocator knows of the roster and of this host's lease.
+#[derive(Debug, Default)]
+pub(super) struct Leases {
+    /// `None` unless only host keys count.
+    hosts: Option<Hosts>,
+    has_lease: bool,
+}
+
+impl Allocator {
+    /// Sets the hosts of a cluster in which only host keys count.
+    pub fn set_hosts(&mut self, hosts: Hosts) {
+        self.ownership.unreachable.retain(|peer| hosts.contains_key(peer));
+        self.leases.hosts = Some(hosts);
+    }
+
+    /// Sets whether this host, if it is ephemeral, may use its addresses.
+    pub fn set_has_lease(&mut self, out: &mut dyn ChannelContext, has_lease: bool) {
+        if std::mem::replace(&mut self.leases.has_lease, has_lease) != has_lease {
+            self.retry_pending(out);
+            self.finish();
+        }
+    }
+
+    pub(super) fn has_host_keys(&self) -> bool {
+        self.leases.hosts.is_some()
+    }
+
+    /// Returns whether it is known on what terms a peer gets space.
+    pub(super) fn knows_terms_of(&self, peer: PeerName) -> bool {
+        let hosts = self.leases.hosts.as_ref();
+        hosts.is_none_or(|hosts| hosts.contains_key(&peer))
+    }
+
+    pub(super) fn lessor_of(&self, peer: PeerName) -> Option<PeerName> {
+        *self.leases.hosts.as_ref()?.get(&peer)?
+    }
+
+    pub(super) fn lessor(&self) -> Option<PeerName> {
+        self.lessor_of(self.config.name)
+    }
+
+    /// Returns whether this host is ephemeral.
+    #[must_use]
+    pub fn is_ephemeral(&self) -> bool {
+        self.lessor().is_some()
+    }
+
+    /// Returns whether allocation is paused, because this host's space may be taken over.
+    pub(super) fn is_paused(&self) -> bool {
+        !self.leases.has_lease && self.is_ephemeral()
+    }
+
+    /// Assigns a range of this peer to another one.
+    pub(super) fn grant(&mut self, range: Range, to: PeerName) {
+        self.ring.grant(range, to);
+        let lessor = self.lessor_of(to);
+        for entry in self.ring.entries.iter_mut().filter(|e| range.contains(e.token)) {
+            entry.lessor = lessor;
+        }
+    }
+
+    /// Returns a hash of the addresses that the ring assigns to a peer.
+    #[must_use]
+    pub fn fingerprint_of(&self, peer: PeerName) -> u64 {
+        let ranges = merge_adjacent(&self.ring.owned_ranges(peer));
+        let bounds = ranges.iter().flat_map(|range| [range.start, range.end]);
+        hash(&Vec::from_iter(bounds.flat_map(u32::to_be_bytes)))
+    }
+
+    /// Takes over the space that is leased from this host to hosts that the roster no longer lists. That includes blocks
+    /// of which this host has heard only after the removal.
+    pub fn take_over_expired(&mut self, out: &mut dyn ChannelContext) {
+        let us = self.config.name;
+        let leased = self.ring.entries.iter().filter(|entry| entry.lessor == Some(us));
+        let expired = leased
+            .map(|entry| entry.peer)
+            .filter(|peer| !self.knows_terms_of(*peer));
+        let expired = BTreeSet::from_iter(expired);
+        if expired.is_empty()
+            || self.lifecycle.read_only
+            || self.lifecycle.stopping
+            || !self.is_synchronised(out)
+        {
+            return;
+        }
+        for peer in expired {
+            self.take_over(out, peer);
+            self.removals.record_completed(out.now(), peer);
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Leases of ephemeral hosts (wire.md 13.8). The admin that has admitted such a host is its *lessor*.
+//!
+//! # Invariants
+//! - A lease is counted from the time at which the host has asked, and the absence from the time at which the lessor has
+//!   answered. The lease is also shorter, so it ends first, without any comparison of clocks.
+//! - A host that has asked to leave accepts no further lease.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use weave_types::Now;
+
+use crate::roster::PublicKey;
+
+/// Shortest absence after which a host is removed.
+pub const MIN_ABSENCE: Duration = Duration::from_secs(30);
+/// Interval between requests while none is answered.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest interval between renewals.
+const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Identifies a request for a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Asked {
+    /// Random number of the process that has asked.
+    run: u64,
+    /// Time on that host's clock.
+    at: Duration,
+}
+
+/// Message between an ephemeral host and its lessor. The sender signs it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", tag = "kind")]
+pub enum Message {
+    /// Asks for a lease.
+    Renew { asked: Asked },
+    /// Grants it. `ticket` is valid until the next grant; `space` is a hash of the addresses that the host owns.
+    Grant { asked: Asked, ticket: u64, space: u64 },
+    /// The host has stopped using its addresses. The ticket keeps others from repeating this message later.
+    Leave { ticket: u64 },
+    /// Confirms that the host is about to be removed.
+    Left,
+}
+
+/// State of an ephemeral host. Times are those of a clock that goes on while the machine is suspended.
+#[derive(Debug, Default)]
+pub struct Lessee {
+    run: u64,
+    until: Duration,
+    next_request: Duration,
+    is_leaving: bool,
+}
+
+impl Lessee {
+    /// Creates the state of a process without a lease. `run` is a random number.
+    #[must_use]
+    pub fn new(run: u64) -> Self {
+        Self {
+            run,
+            ..Self::default()
+        }
+    }
+
+    /// Continues the lease of an earlier process.
+    pub fn inherit(&mut self, until: Duration) {
+        self.until = until;
+    }
+
+    /// Returns the end of the lease, which may have passed.
+    #[must_use]
+    pub fn until(&self) -> Duration {
+        self.until
+    }
+
+    /// Ends the lease for good. The lessor is told so in answer to its next grant.
+    pub fn leave(&mut self) {
+        self.is_leaving = true;
+        self.until = Duration::ZERO;
+        self.next_request = Duration::ZERO;
+    }
+
+    /// Sends a request if one is due. `send` returns whether a route leads to the lessor.
+    pub fn renew(&mut self, now: Duration, send: impl FnOnce(Message) -> bool) {
+        let asked = Asked {
+            run: self.run,
+            at: now,
+        };
+        if self.next_request <= now && send(Message::Renew { asked }) {
+            self.next_request = now + RETRY_INTERVAL;
+        }
+    }
+
+    /// Handles a grant, and returns the answer. `agrees`: whether both hosts have the same idea of this one's addresses.
+    pub fn on_grant(
+        &mut self,
+        now: Duration,
+        (asked, ticket): (Asked, u64),
+        absence: Duration,
+        agrees: bool,
+    ) -> Option<Message> {
+        if asked.run != self.run || asked.at > now {
+            return None;
+        }
+        if self.is_leaving {
+            return Some(Message::Leave { ticket });
+        }
+        // After a gap, the lessor may have taken addresses that this host still counts as its own.
+        if now < self.until || agrees {
+            self.until = self.until.max(asked.at + absence - absence / 10);
+            self.next_request = asked.at + MAX_RENEWAL_INTERVAL.min(absence / 6);
+        }
+        None
+    }
+}
+
+/// State of an admin: the time at which it has last granted each host a lease, with the ticket; `None` once the host has left.
+#[derive(Debug, Default)]
+pub struct Lessor(BTreeMap<PublicKey, Option<(Now, u64)>>);
+
+impl Lessor {
+    /// Handles a message of a host that this admin has admitted, and returns the answer. `ticket` is a random number.
+    pub fn on_message(
+        &mut self,
+        now: Now,
+        host: PublicKey,
+        message: Message,
+        (ticket, space): (u64, u64),
+    ) -> Option<Message> {
+        match message {
+            Message::Renew { asked } => {
+                self.0.insert(host, Some((now, ticket)));
+                Some(Message::Grant { asked, ticket, space })
+            }
+            Message::Leave { ticket } => {
+                let grant = self.0.get_mut(&host)?;
+                grant.take_if(|(_, latest)| *latest == ticket && ticket != 0)?;
+                Some(Message::Left)
+            }
+            Message::Grant { .. } | Message::Left => None,
+        }
+    }
+
+    /// Returns those of the admitted hosts whose leases have surely ended. Each is given with its absence. That of a host
+    /// that is new to this process begins now, as an earlier process may just have granted a lease.
+    pub fn expired(
+        &mut self,
+        now: Now,
+        hosts: impl Iterator<Item = (PublicKey, Duration)>,
+    ) -> Vec<PublicKey> {
+        let earlier = std::mem::take(&mut self.0);
+        let mut expired = Vec::new();
+        for (host, absence) in hosts {
+            match earlier.get(&host).copied().unwrap_or(Some((now, 0))) {
+                Some((at, ticket)) if now < at + absence => drop(self.0.insert(host, Some((at, ticket)))),
+                _ => expired.push(host),
+            }
+        }
+        expired
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, clippy::panic)]
+mod tests {
+    use super::*;
+    use crate::roster::Hex;
+
+    const HOST: PublicKey = Hex([1; 32]);
+    const ABSENCE: Duration = Duration::from_secs(100);
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    /// Asks at this time, and returns the grant with this ticket.
+    fn grant(lessee: &mut Lessee, lessor: &mut Lessor, now: u64, ticket: u64) -> (Asked, u64) {
+        let mut answer = None;
+        lessee.renew(at(now), |request| {
+            answer = lessor.on_message(at(now), HOST, request, (ticket, 0));
+            true
+        });
+        match answer {
+            Some(Message::Grant { asked, ticket, .. }) => (asked, ticket),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn is_expired(lessor: &mut Lessor, now: u64) -> bool {
+        !lessor.expired(at(now), [(HOST, ABSENCE)].into_iter()).is_empty()
+    }
+
+    #[test]
+    fn a_late_grant_does_not_outlast_the_absence() {
+        let (lessee, lessor) = (&mut Lessee::new(1), &mut Lessor::default());
+        let late = grant(lessee, lessor, 10, 5);
+        lessee.on_grant(at(80), late, ABSENCE, false);
+        assert_eq!(lessee.until(), at(0), "the rings differ");
+        lessee.on_grant(at(80), late, ABSENCE, true);
+        assert_eq!(lessee.until(), at(100));
+        assert!(!is_expired(lessor, 109) && is_expired(lessor, 110));
+        let restarted = &mut Lessor::default();
+        assert!(!is_expired(restarted, 500) && !is_expired(restarted, 599));
+    }
+
+    #[test]
+    fn messages_of_an_earlier_process_have_no_effect() {
+        let (lessee, lessor) = (&mut Lessee::new(1), &mut Lessor::default());
+        lessee.leave();
+        let old = grant(lessee, lessor, 10, 5);
+        let leave = lessee.on_grant(at(10), old, ABSENCE, true).unwrap();
+        assert_eq!(lessee.until(), at(0));
+        assert_eq!(
+            lessor.on_message(at(10), HOST, leave, (0, 0)),
+            Some(Message::Left)
+        );
+        let next = &mut Lessee::new(2);
+        next.on_grant(at(11), old, ABSENCE, true);
+        assert_eq!(next.until(), at(0));
+        grant(next, lessor, 12, 6);
+        assert_eq!(lessor.on_message(at(13), HOST, leave, (0, 0)), None);
+        assert!(!is_expired(lessor, 14));
+    }
+}

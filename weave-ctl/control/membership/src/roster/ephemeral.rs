@@ -1,0 +1,162 @@
+//! Admissions of ephemeral hosts, which leave the roster without a trace (wire.md 13.8).
+//!
+//! An admin numbers these admissions. One record of its own, which each later one replaces, says which numbers have expired.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Applicant, Fingerprint, Host, PublicKey, Record, Roster, Statement};
+
+/// Terms on which an ephemeral host is admitted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Terms {
+    /// Number of the admission among those of its signer.
+    pub serial: u64,
+    /// Absence after which the host is removed, in seconds.
+    pub absence: u32,
+}
+
+/// Admission of an ephemeral host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lease {
+    pub terms: Terms,
+    /// Admin that has signed it.
+    pub lessor: PublicKey,
+}
+
+impl Lease {
+    /// Returns the absence after which the host is removed.
+    #[must_use]
+    pub fn absence(&self) -> Duration {
+        Duration::from_secs(self.terms.absence.into())
+    }
+}
+
+impl Record {
+    pub(super) fn lease(&self) -> Option<Lease> {
+        let Statement::Admit {
+            ephemeral,
+            admin: false,
+            ..
+        } = self.statement
+        else {
+            return None;
+        };
+        Some(Lease {
+            terms: ephemeral?,
+            lessor: self.by,
+        })
+    }
+
+    /// Returns whether the record will be dropped, so that no other may refer to it.
+    pub(super) fn is_transient(&self) -> bool {
+        self.lease().is_some() || matches!(self.statement, Statement::Expire { .. })
+    }
+
+    /// Returns a value that is greater for a later expiry of the same admin; `None` for other records.
+    fn expiry_rank(&self) -> Option<impl Ord + use<>> {
+        let Statement::Expire { below, except } = &self.statement else {
+            return None;
+        };
+        Some((*below, Reverse(except.len()), self.digest))
+    }
+}
+
+/// Latest expiry of each admin.
+struct Expiries<'a>(BTreeMap<PublicKey, &'a Record>);
+
+impl<'a> Expiries<'a> {
+    fn among(records: impl Iterator<Item = &'a Arc<Record>>) -> Self {
+        let mut latest = BTreeMap::<_, &Record>::new();
+        for record in records.filter(|one| one.expiry_rank().is_some()) {
+            let known = latest.entry(record.by).or_insert(record);
+            if record.expiry_rank() > known.expiry_rank() {
+                *known = record;
+            }
+        }
+        Self(latest)
+    }
+
+    fn is_obsolete(&self, record: &Record) -> bool {
+        let Some(latest) = self.0.get(&record.by) else {
+            return false;
+        };
+        match (&latest.statement, record.lease()) {
+            (Statement::Expire { below, except }, Some(Lease { terms, .. })) => {
+                terms.serial < *below && !except.contains(&terms.serial)
+            }
+            _ => record.expiry_rank().is_some() && record.digest != latest.digest,
+        }
+    }
+}
+
+/// Removes the admissions that have expired, and the expiries that later ones replace.
+pub(super) fn drop_obsolete(records: &mut Vec<&Arc<Record>>) {
+    let expiries = Expiries::among(records.clone().into_iter());
+    records.retain(|record| !expiries.is_obsolete(record));
+}
+
+impl Roster {
+    /// Returns the ephemeral members that an admin has admitted.
+    pub fn lessees(&self, admin: PublicKey) -> impl Iterator<Item = (PublicKey, Lease)> {
+        let members = self.hosts.iter().filter(|(_, host)| host.is_member());
+        let leases = members.filter_map(|(key, host)| Some((*key, host.lease?)));
+        leases.filter(move |(_, lease)| lease.lessor == admin)
+    }
+
+    /// Returns the lessor of a host, if that is ephemeral.
+    #[must_use]
+    pub fn lessor_of(&self, host: &Host) -> Option<&Host> {
+        self.hosts.get(&host.lease?.lessor)
+    }
+
+    /// Returns a number above all that an admin has used.
+    #[must_use]
+    pub fn next_serial(&self, admin: PublicKey) -> u64 {
+        let signed = self.records.values().filter(|one| one.by == admin);
+        let next = signed.filter_map(|one| match one.statement {
+            Statement::Expire { below, .. } => Some(below),
+            _ => Some(one.lease()?.terms.serial.saturating_add(1)),
+        });
+        next.max().unwrap_or_default()
+    }
+
+    /// Returns the statement by which an admin removes these of its ephemeral hosts.
+    #[must_use]
+    pub fn expiry(&self, admin: PublicKey, keys: &[PublicKey]) -> Statement {
+        let keys = BTreeSet::from_iter(keys);
+        let stays = |one: &&Arc<Record>| {
+            one.by == admin && matches!(&one.statement, Statement::Admit { key, .. } if !keys.contains(key))
+        };
+        let leases = self.records.values().filter(stays).filter_map(|one| one.lease());
+        Statement::Expire {
+            below: self.next_serial(admin),
+            except: leases.map(|lease| lease.terms.serial).collect(),
+        }
+    }
+
+    /// Finds the expired admission of a key among the lines that its host presents. Returns the lessor, the ID of the token
+    /// and the names of the host.
+    #[must_use]
+    pub fn expired_admission(
+        &self,
+        host_key: PublicKey,
+        chain: &[String],
+    ) -> Option<(PublicKey, Fingerprint, Applicant)> {
+        let expiries = Expiries::among(self.records.values());
+        // A host's own admission comes first, and a stranger must not cause more work.
+        let record = Record::decode(chain.first()?)?;
+        match &record.statement {
+            Statement::Admit { key, host, token, .. }
+                if *key == host_key && expiries.is_obsolete(&record) =>
+            {
+                Some((record.by, (*token)?, host.clone()))
+            }
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Ephemeral hosts: the lease of this host, and those that it grants as an admin (wire.md 13.8).
+
+use std::time::Duration;
+
+use rand::RngExt as _;
+use weave_ipam::allocator::Allocator;
+use weave_membership::lease::{Lessee, Lessor, Message};
+use weave_membership::roster::{Credentials, PublicKey, Purpose};
+use weave_types::name::PeerName;
+
+use super::Node;
+use crate::{AddressUse, Output, RequestId, Time};
+
+/// State of the leases.
+pub(super) struct Leases {
+    pub(super) lessee: Lessee,
+    lessor: Lessor,
+    /// Content of the last [`Output::AddressUse`].
+    announced: Option<AddressUse>,
+    /// Requests that wait until the lessor knows that this host leaves.
+    leaving: Vec<RequestId>,
+}
+
+impl Leases {
+    pub(super) fn new(run: u64) -> Self {
+        Self {
+            lessee: Lessee::new(run),
+            lessor: Lessor::default(),
+            announced: None,
+            leaving: Vec::new(),
+        }
+    }
+
+    pub(super) fn take_waiting(&mut self) -> Vec<RequestId> {
+        std::mem::take(&mut self.leaving)
+    }
+}
+
+impl Node {
+    /// Returns the name of this host's lessor; `None` if this host is permanent.
+    fn lessor(&self) -> Option<PeerName> {
+        let ours = self.gossip.parts.trust.credentials()?;
+        Some(ours.roster.lessor_of(ours.own()?)?.name)
+    }
+
+    /// Returns what is left of this host's lease.
+    pub(super) fn lease_left(&self, time: Time) -> Duration {
+        self.leases.lessee.until().saturating_sub(time.since_boot)
+    }
+
+    /// Pauses the allocator if the lease has ended, and resumes it if there is a new one.
+    pub(super) fn check_lease(&mut self, time: Time) {
+        if self.allocator().is_some_and(Allocator::is_ephemeral) {
+            let has_lease = !self.lease_left(time).is_zero();
+            self.gossip
+                .with_allocator(time, |allocator, out| allocator.set_has_lease(out, has_lease));
+        }
+    }
+
+    /// Handles the messages about leases, renews this host's, and tells the kernel which addresses it may use.
+    pub(super) fn serve_leases(&mut self, time: Time) {
+        for (signer, message) in self.gossip.parts.trust.take_lease_messages() {
+            if let Some(ours) = self.gossip.parts.trust.credentials().cloned()
+                && let Some(sender) = ours.roster.member(signer)
+                && let Some(answer) = self.on_lease_message(time, &ours, signer, message)
+            {
+                self.gossip.send_lease_message(time, sender.name, answer);
+            }
+        }
+        let mut allowed = AddressUse::Unlimited;
+        if let Some(lessor) = self.lessor() {
+            let send = |request| self.gossip.send_lease_message(time, lessor, request);
+            self.leases.lessee.renew(time.since_boot, send);
+            self.check_lease(time);
+            // The host's own address has no port that could be closed.
+            let is_blocked =
+                self.lease_left(time).is_zero() || self.allocator().is_some_and(Allocator::exposes_orphan);
+            allowed = if is_blocked {
+                AddressUse::Forbidden
+            } else {
+                AddressUse::Leased {
+                    until: self.leases.lessee.until(),
+                    ranges: self.allocator().map(Allocator::our_ranges).unwrap_or_default(),
+                }
+            };
+        }
+        if self.leases.announced.as_ref() != Some(&allowed) {
+            log_change(self.leases.announced.as_ref(), &allowed);
+            self.leases.announced = Some(allowed.clone());
+            self.out.push(Output::AddressUse(allowed));
+        }
+    }
+
+    fn on_lease_message(
+        &mut self,
+        time: Time,
+        ours: &Credentials,
+        signer: PublicKey,
+        message: Message,
+    ) -> Option<Message> {
+        let space_of = |name| self.allocator().map(|allocator| allocator.fingerprint_of(name));
+        let Some(lease) = ours.own()?.lease else {
+            let host = ours.roster.member(signer)?;
+            host.lease.filter(|lease| lease.lessor == ours.key.public())?;
+            let space = space_of(host.name).unwrap_or_default();
+            let ticket = self.rng.random();
+            return self
+                .leases
+                .lessor
+                .on_message(time.now, signer, message, (ticket, space));
+        };
+        match message {
+            _ if signer != lease.lessor => None,
+            Message::Grant { asked, ticket, space } => {
+                // A lessor without an allocator takes nothing over.
+                let agrees = space == 0 || space_of(self.identity.name).is_none_or(|ours| ours == space);
+                let lessee = &mut self.leases.lessee;
+                lessee.on_grant(time.since_boot, (asked, ticket), lease.absence(), agrees)
+            }
+            Message::Left => {
+                let waiting = self.leases.take_waiting();
+                self.answer_all(waiting, Ok(()));
+                None
+            }
+            Message::Renew { .. } | Message::Leave { .. } => None,
+        }
+    }
+
+    /// Gives up this host's lease, and answers once the lessor knows that, or at once if none can be told.
+    pub(super) fn leave(&mut self, id: RequestId) {
+        self.leases.lessee.leave();
+        if self
+            .lessor()
+            .is_some_and(|lessor| self.mesh().peer(lessor).is_some())
+        {
+            self.leases.leaving.push(id);
+        } else {
+            self.answer_all([id], Ok(()));
+        }
+    }
+
+    /// Removes the hosts whose leases from this admin have ended. The allocator then takes their addresses over.
+    pub(super) fn expire_leases(&mut self, time: Time) {
+        let trust = &mut self.gossip.parts.trust;
+        let Some(ours) = trust.credentials().filter(|_| trust.shut_out().is_none()) else {
+            return;
+        };
+        let lessees = ours.roster.lessees(ours.key.public());
+        let lessees = lessees.map(|(key, lease)| (key, lease.absence()));
+        let expired = self.leases.lessor.expired(time.now, lessees);
+        if !expired.is_empty() {
+            trust.expire(&expired);
+            self.follow_roster(time);
+        }
+    }
+}
+
+fn log_change(old: Option<&AddressUse>, new: &AddressUse) {
+    match (old, new) {
+        (Some(AddressUse::Leased { .. }), AddressUse::Forbidden) => {
+            tracing::warn!("the lease of this ephemeral host has ended: disconnecting its containers");
+        }
+        (Some(AddressUse::Forbidden), AddressUse::Leased { .. }) => {
+            tracing::info!("this ephemeral host has a lease")
+        }
+        _ => {}
+    }
+}
+
+impl crate::parts::Gossip {
+    /// Signs and sends a message about a lease. Returns whether a route leads to the peer.
+    fn send_lease_message(&mut self, time: Time, to: PeerName, message: Message) -> bool {
+        self.mesh.peer(to).is_some()
+            && self.trust(time, |trust, out| {
+                let line = trust
+                    .credentials()
+                    .map(|ours| ours.key.sign(Purpose::Lease, &message));
+                line.is_some_and(|line| out.unicast(to, line.into()).is_ok())
+            })
+    }
+}
