@@ -651,3 +651,35 @@ fn losses_are_named_before_a_reset_and_after_damage() {
         Ok(())
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn an_ephemeral_host_is_cut_off_without_its_daemon_and_joins_again() {
+    Plan::mesh(2).test("ephemeral", |lab| {
+        let (admin, guest) = (lab.host(1)?, lab.host(2)?);
+        init(admin, &[])?;
+        join(guest, admin, &["--ephemeral", "--absence", "30s"])?;
+        let (_server, remote) = admin.attached("server")?;
+        let (client, _) = guest.attached("client")?;
+        let (_neighbour, local) = guest.attached("neighbour")?;
+        client.wait_ping(remote)?;
+        client.wait_ping(local)?;
+        let alone = format!("{}:admin", admin.name());
+        let both = format!("{alone} {}:ephemeral", guest.name());
+
+        // No peer could stop the traffic between two containers of the host.
+        guest.kill_daemon()?;
+        wait_for("the removal", LIMIT, || {
+            Ok((admin.report()?.cluster.context("no host keys")?.hosts.len() == 1).then_some(()))
+        })?;
+        client.no_ping(local)?;
+
+        guest.weave(&["launch", "--resume", "--no-restart"])?.ok()?;
+        wait_roles(admin, &both)?;
+        client.wait_ping(remote)?;
+
+        guest.weave(&["stop"])?.ok()?;
+        client.no_ping(local)?;
+        wait_roles(admin, &alone)
+    });
+}

@@ -367,9 +367,8 @@ impl World<Daemon> {
         host.containers = Default::default();
     }
 
-    /// Like [`Self::erase`], for a host that never returns. Frees the memory of its last process.
-    pub(crate) fn scrap(&mut self, node: usize) {
-        self.erase(node);
+    /// Frees the memory of the last process of a host that never returns.
+    pub(crate) fn free_memory(&mut self, node: usize) {
         self.nodes[node].memory = None;
     }
 

@@ -157,7 +157,11 @@ impl World<Daemon> {
             self.run(1);
         }
         self.crash(node);
-        self.scrap(node);
+        self.erase(node);
+        // Handshakes that are under way still read the memory of more recent hosts.
+        if node >= PERMANENT + 100 {
+            self.free_memory(node - 100);
+        }
     }
 }
 

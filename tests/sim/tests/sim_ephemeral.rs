@@ -88,8 +88,8 @@ fn a_host_keeps_its_addresses_while_its_lessor_is_down() {
 fn blocks_that_the_lessor_hears_of_late_are_taken_over_too() {
     let (mut world, address) = world_with_guest(2);
     world.partition(|node| usize::from(node == 0));
-    // The last permanent host owns this address.
-    let far = 0x0a2f_0007;
+    let ranges = world.nodes[1].node().allocator().unwrap().our_ranges();
+    let far = ranges[0].start + 7;
     world.send_request(GUEST, ClientRequest::Claim("far".to_owned(), far));
     wait_takeover(&mut world, address);
     let ring = world.nodes[1].node().allocator().unwrap().ring();

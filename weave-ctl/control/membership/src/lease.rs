@@ -1,4 +1,4 @@
-//! Leases of ephemeral hosts (wire.md 13.8). The admin that has admitted such a host is its *lessor*.
+//! Leases of ephemeral hosts (wire.md 13.7). The admin that has admitted such a host is its *lessor*.
 //!
 //! # Invariants
 //! - A lease is counted from the time at which the host has asked, and the absence from the time at which the lessor has

@@ -97,7 +97,7 @@ pub fn start(config: Config) -> Control {
 async fn run(config: Config, mut inbox: Inbox) {
     let started = Instant::now();
     let time = || Time {
-        since_boot: std::time::Duration::ZERO,
+        since_boot: Duration::ZERO,
         now: started.elapsed(),
         unix_ms: 1_700_000_000_000,
     };

@@ -1,4 +1,4 @@
-//! Admissions of ephemeral hosts, which leave the roster without a trace (wire.md 13.8).
+//! Admissions of ephemeral hosts, which leave the roster without a trace (wire.md 13.7).
 //!
 //! An admin numbers these admissions. One record of its own, which each later one replaces, says which numbers have expired.
 

@@ -1,4 +1,4 @@
-//! Ephemeral hosts: the lease of this host, and those that it grants as an admin (wire.md 13.8).
+//! Ephemeral hosts: the lease of this host, and those that it grants as an admin (wire.md 13.7).
 
 use std::time::Duration;
 

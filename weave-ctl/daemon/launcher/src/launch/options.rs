@@ -1,7 +1,6 @@
 //! Validation of the configuration, in the order of cli.md 6.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use weave_client::output::shared_wording;
 use weave_config::{Config, Layer, NO_PREFIX, Origin, Resolved};

@@ -336,7 +336,7 @@ impl Datapath {
     ///
     /// # Errors
     /// If the kernel refuses to write the map.
-    pub fn set_lease_end(&mut self, end: Option<std::time::Duration>) -> Result<(), DatapathError> {
+    pub fn set_lease_end(&mut self, end: Option<Duration>) -> Result<(), DatapathError> {
         Ok(self.maps.set_lease_end(end)?)
     }
 
