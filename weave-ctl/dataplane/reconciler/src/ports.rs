@@ -48,6 +48,8 @@ pub(crate) struct Ports {
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
     pub(crate) lease: Lease,
+    /// Ports that are down for lack of a lease.
+    closed: BTreeSet<u32>,
 }
 
 fn info(link: &Link) -> PortInfo {
@@ -163,6 +165,7 @@ impl Ports {
             free: None,
             isolation: Isolation::default(),
             lease: Lease::default(),
+            closed: BTreeSet::new(),
         }
     }
 
@@ -355,6 +358,7 @@ impl Ports {
         self.admitting.retain(|_, token| token.strong_count() > 0);
         let can_isolate = overlays.port_programs().is_ok();
         let mut misconfigured = std::mem::take(&mut self.misconfigured);
+        let closed = std::mem::take(&mut self.closed);
         let is_attached = |link: &&Link| !link.is_unfinished && !self.admitting.contains_key(&link.index);
         for link in links.iter().filter(is_attached) {
             let known = self.hairpin.get(&link.index).copied();
@@ -365,6 +369,7 @@ impl Ports {
             }
             match self.lease.forbids(host.config.range, link) {
                 Some(true) => {
+                    self.closed.insert(link.index);
                     if link.up
                         && let Err(error) = close_without_lease(host, link).await
                     {
@@ -395,12 +400,16 @@ impl Ports {
                 continue;
             };
             let since = misconfigured.remove(&link.index).unwrap_or(now);
-            if fault != NOT_IN_BRIDGE && now < since + GRACE {
+            let was_closed = closed.contains(&link.index);
+            if fault != NOT_IN_BRIDGE && !was_closed && now < since + GRACE {
                 self.misconfigured.insert(link.index, since);
                 continue;
             }
             let hairpin = known.unwrap_or_else(|| link.name.starts_with(HOST_END));
             let result = bridge::reset_container_port(&host.nl, link, bridge, hairpin).await;
+            if was_closed && result.is_ok() {
+                continue;
+            }
             // The container may have ended meanwhile.
             if result.as_ref().err().and_then(NetError::errno) != Some(libc::ENODEV) {
                 repairs.add("container", format!("{} {fault}", link.name), result);

@@ -153,6 +153,7 @@ impl Code {
                 Self::NoLease,
             ],
             Self::SpaceExhausted => &[Self::AllOwnersUnreachable],
+            Self::SpaceNearlyExhausted => &[Self::OwnerUnreachable],
             Self::NoQuorum | Self::AllOwnersUnreachable => {
                 &[Self::PasswordDiffers, Self::IncompatibleVersion]
             }
