@@ -649,6 +649,7 @@ fn targets_are_found_by_name_address_and_port() {
         .resolved
         .insert("host3".to_owned(), vec!["172.30.0.3".parse().unwrap()]);
     let mut view = View {
+        roles: Default::default(),
         report: &report,
         facts: &facts,
         names: Names::new(&report),
