@@ -11,7 +11,7 @@ use super::statistics::resident_memory;
 use super::{ClientRequest, Daemon, Launch, Process, Settings, World, name};
 
 /// Host with which all others are launched.
-const FOUNDER: usize = 0;
+const CREATOR: usize = 0;
 /// Time in which all hosts are launched.
 const LAUNCH_TIME: Duration = Duration::from_secs(20);
 /// Time limit of each step, in seconds.
@@ -59,7 +59,7 @@ pub struct Figures {
     pub idle_bytes: u64,
     /// Time until all hosts answer for a new name.
     pub new_name: Duration,
-    /// Time from the death of a third of the hosts' daemons, the founder among them, until the others agree.
+    /// Time from the death of a third of the hosts' daemons, the creator among them, until the others agree.
     pub after_deaths: Duration,
     /// Time from the end of a partition between two halves of the survivors until they agree.
     pub after_partition: Duration,
@@ -100,7 +100,7 @@ impl Scale {
         };
         let mut world = World::with_daemons(settings, |_| Launch {
             range: "10.32.0.0/12".parse().unwrap(),
-            init: InitMode::Seed(vec![name(FOUNDER)]),
+            init: InitMode::Seed(vec![name(CREATOR)]),
             has_password: self.is_encrypted,
             has_fast_path: true,
         });
@@ -122,7 +122,7 @@ impl Scale {
         };
         let world = &mut self.world();
         for node in 0..self.hosts {
-            world.launch(node, (node != FOUNDER).then_some(FOUNDER).as_slice());
+            world.launch(node, (node != CREATOR).then_some(CREATOR).as_slice());
             world.run_for(LAUNCH_TIME / self.hosts as u32);
         }
         world.run_until("a cluster", LIMIT, World::knows_all_hosts);
@@ -143,7 +143,7 @@ impl Scale {
 
         let mut others = Vec::from_iter(1..self.hosts);
         others.shuffle(&mut world.rng);
-        for node in std::iter::once(FOUNDER).chain(others).take(self.hosts / 3) {
+        for node in std::iter::once(CREATOR).chain(others).take(self.hosts / 3) {
             world.crash(node);
             world.ledger.names.retain(|_, (owner, _)| *owner != node);
         }

@@ -144,7 +144,7 @@ fn a_restarted_host_gets_few_connections_although_all_hosts_are_its_targets() {
 }
 
 #[test]
-fn a_founder_with_a_low_connection_limit_admits_all_hosts() {
+fn a_creator_with_a_low_connection_limit_admits_all_hosts() {
     for limit in [4, 10] {
         let mut world = scale(5, 30).world();
         world.settings.conn_limit = limit;
@@ -189,7 +189,7 @@ fn hosts_behind_nat_find_the_few_public_ones() {
     world.run_until("a converged mesh", 60, World::converged);
     assert!((3..30).all(|node| world.neighbours(node) == [0, 1, 2]));
     world.crash(0);
-    world.run_until("a mesh without the founder", 10, World::converged);
+    world.run_until("a mesh without the creator", 10, World::converged);
 }
 
 #[test]

@@ -143,18 +143,18 @@ fn plan(arguments: &Arguments, hosts: u8) -> Result<Plan> {
 /// Starts one host after the other, each with the first as its peer, and attaches a container to each.
 fn launch(lab: &Lab, keys: Keys) -> Result<Vec<(Container, Ipv4Addr)>> {
     let start = Instant::now();
-    let founder = lab.host(1)?;
-    let address = founder.address().to_string();
+    let creator = lab.host(1)?;
+    let address = creator.address().to_string();
     let token = if keys == Keys::With {
-        start_with_keys(founder, &["init"])?;
+        start_with_keys(creator, &["init"])?;
         let uses = lab.hosts().len().to_string();
         let invite = ["invite", "--token-only", "--uses", &uses, "--address", &address];
-        Some(founder.weave(&invite)?.ok()?)
+        Some(creator.weave(&invite)?.ok()?)
     } else {
-        founder.launch(&[])?;
+        creator.launch(&[])?;
         None
     };
-    let mut containers = vec![founder.attached("c")?];
+    let mut containers = vec![creator.attached("c")?];
     for host in lab.hosts().iter().skip(1) {
         match &token {
             Some(token) => start_with_keys(host, &["join", token.trim()])?,
