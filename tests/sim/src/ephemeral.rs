@@ -25,7 +25,7 @@ fn applicant(node: usize) -> Applicant {
     }
 }
 
-/// What a permanent host stores.
+/// Size of the state that a permanent host stores.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Footprint {
     ring_entries: usize,

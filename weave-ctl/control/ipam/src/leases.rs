@@ -18,7 +18,7 @@ use super::space::merge_adjacent;
 /// Hosts that the roster lists, each with its lessor if it is ephemeral.
 pub type Hosts = BTreeMap<PeerName, Option<PeerName>>;
 
-/// What the allocator knows of the roster and of this host's lease.
+/// The allocator's view of the roster and of this host's lease.
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     /// `None` unless only host keys count.

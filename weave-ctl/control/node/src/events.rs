@@ -148,7 +148,7 @@ pub enum Output {
 pub enum AddressUse {
     /// All, as the host is permanent.
     Unlimited,
-    /// Of the allocation range only `ranges`, and none after the [`Time::since_boot`] `until`.
+    /// The host may use only `ranges` of the allocation range, and only until `until`, a [`Time::since_boot`].
     Leased { until: Duration, ranges: Vec<Range> },
     /// None, as the host is ephemeral and has no lease.
     Forbidden,

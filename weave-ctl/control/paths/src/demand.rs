@@ -21,7 +21,7 @@ const HEAD_START: Duration = Duration::from_secs(1);
 /// Time after the first frame for which a peer counts as active, whatever the samples of traffic say.
 const NEW: Duration = Duration::from_secs(10);
 
-/// What a pair needs for a direct path.
+/// Prerequisite of a pair's direct path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
     Session,

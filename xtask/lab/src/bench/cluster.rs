@@ -52,9 +52,9 @@ pub struct Arguments {
 /// Way in which a cluster is set up.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Keys {
-    /// By init, invite and join
+    /// Host keys, set up by init, invite and join
     With,
-    /// By launch, without encryption
+    /// No encryption, set up by launch
     Without,
 }
 
