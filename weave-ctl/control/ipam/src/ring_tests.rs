@@ -21,15 +21,7 @@ fn ip(text: &str) -> Address {
 
 /// Returns a ring entry: first address of the range, number of its owner, version, number of free addresses.
 fn entry(token: Address, owner: u64, version: u32, free: u32) -> Entry {
-    let peer = peer(owner);
-    Entry {
-        token,
-        peer,
-        version,
-        free,
-        era: 0,
-        lessor: None,
-    }
+    Entry::new(token, peer(owner), version, free)
 }
 
 /// Returns the ring over 0..100 held by the peer `holder`.
