@@ -274,6 +274,9 @@ impl Peers {
         if old_id != summary.short_id {
             let released = old_id.map(|id| self.short_ids.release(id, name));
             let claimed = summary.short_id.map(|id| self.short_ids.claim(id, name));
+            // A newcomer's ID matters only once it has a route. A large mesh would otherwise compute its tables twice.
+            let can_wait = |claimed: &Effect| old_id.is_none() && claimed.displaced.is_none();
+            let claimed = claimed.filter(|claimed| !(self.is_partial() && can_wait(claimed)));
             applied.short_ids.extend(released.into_iter().chain(claimed));
         }
         truncate_text(&mut summary.nickname, MAX_NICKNAME);

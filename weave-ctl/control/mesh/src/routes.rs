@@ -16,7 +16,7 @@ pub(crate) enum Edges {
 }
 
 /// Position of this peer in the broadcast tree of another peer.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tree {
     /// Neighbour that forwards the broadcasts to this peer; `None` at the root, or if no neighbour does.
     /// Broadcasts from any other neighbour are dropped: its topology differs, and frames could circulate

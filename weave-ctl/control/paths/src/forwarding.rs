@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_common::{DECRYPTED_MARK, FLOOD_SLEEVE, FloodHops, Ipv6, MAX_FLOOD_HOPS, NextHop, Sender, host_ip};
+use weave_common::{DECRYPTED_MARK, FLOOD_SLEEVE, FloodHops, Ipv6, NextHop, Sender, host_ip};
 use weave_mesh::routes::Tree;
 use weave_types::Now;
 use weave_types::name::{PeerName, ShortId};
@@ -103,6 +103,14 @@ impl View {
     fn short_id_of(&self, name: &PeerName) -> Option<u32> {
         self.peers.get(name).map(|id| id.get().into())
     }
+
+    /// Like [`Self::short_id_of`], but also for this host.
+    fn own_or_other_id(&self, name: &PeerName) -> Option<u32> {
+        if Some(*name) == self.own_name {
+            return Some(self.own_id);
+        }
+        self.short_id_of(name)
+    }
 }
 
 /// Contents of the BPF maps.
@@ -191,6 +199,15 @@ impl Forwarding {
         self.forget_next_hops(|hop| hop.via == id);
         self.usable.remove(&id);
         self.retained.remove(&id);
+    }
+
+    /// Forgets the next hops of an earlier daemon that lead to or through a short ID whose peer is unknown, also to `view`.
+    pub fn forget_unidentified(&mut self, view: &View) {
+        let listed = view.peers.values().map(|id| u32::from(id.get()));
+        let known = BTreeSet::from_iter(self.short_ids.values().copied().chain(listed));
+        self.forget_next_hops(|hop| !known.contains(&hop.via));
+        self.usable.retain(|id, _| known.contains(id));
+        self.retained.retain(|id, _| known.contains(id));
     }
 
     /// Stops using the next hop to a peer whose session has been released. Its packets are still accepted for a while.
@@ -335,55 +352,38 @@ impl Forwarding {
     }
 
     fn floods(&self, view: &View, routed: &BTreeSet<u32>) -> BTreeMap<u32, FloodHops> {
-        let short_id_of = |name: &PeerName| -> Option<u32> {
-            if Some(*name) == view.own_name {
-                return Some(view.own_id);
-            }
-            view.short_id_of(name)
-        };
         let mut floods = BTreeMap::new();
+        // In a partial mesh, all origins behind one neighbour have the same tree.
+        let mut known = BTreeMap::new();
         for (origin, tree) in &view.floods {
-            let Some(origin) = short_id_of(origin) else {
+            let Some(origin) = view.own_or_other_id(origin) else {
                 continue;
             };
-            let on_sleeve = |name: &PeerName| view.overlays.get(name) == Some(&Overlay::Sleeve);
-            let sleeve = tree.to.iter().any(on_sleeve);
-            let mut hops: BTreeSet<u16> = tree
-                .to
-                .iter()
-                .filter(|name| !on_sleeve(name))
-                .filter_map(short_id_of)
-                .filter_map(|id| u16::try_from(id).ok())
-                .collect();
-            if origin == view.own_id {
-                // A vanished neighbour still receives this host's broadcasts: no other peer relays them, and
-                // the neighbour does not send them back. A peer whose path is yet to open gets them along the tree.
-                let on_tree = BTreeSet::from_iter(view.on_demand.iter().filter_map(short_id_of));
-                let is_vanished_neighbour = |id: &u32, retained: &RetainedNextHop| {
-                    retained.hop.via == *id && !routed.contains(id) && !on_tree.contains(id)
-                };
-                let retained = self
-                    .retained
-                    .iter()
-                    .filter(|(id, retained)| is_vanished_neighbour(id, retained));
-                hops.extend(retained.filter_map(|(id, _)| u16::try_from(*id).ok()));
-            }
-            let mut entry = FloodHops {
-                from: tree.from.as_ref().and_then(short_id_of).unwrap_or_default(),
-                ..FloodHops::default()
+            let entry = if origin == view.own_id {
+                flood_hops(view, tree, self.vanished_neighbours(view, routed))
+            } else {
+                *known
+                    .entry(tree)
+                    .or_insert_with(|| flood_hops(view, tree, Vec::new()))
             };
-            // Sleeve comes first: excess next hops at the end are cut off.
-            let hops = sleeve.then_some(FLOOD_SLEEVE).into_iter().chain(hops);
-            for (slot, hop) in entry.hops.iter_mut().zip(hops) {
-                *slot = hop;
-                entry.count += 1;
-            }
-            debug_assert!(entry.count as usize <= MAX_FLOOD_HOPS);
             if entry.count > 0 {
                 floods.insert(origin, entry);
             }
         }
         floods
+    }
+
+    /// Returns the vanished neighbours, which still receive this host's broadcasts: no other peer relays them, and the
+    /// neighbour does not send them back. A peer whose path is yet to open gets them along the tree.
+    fn vanished_neighbours(&self, view: &View, routed: &BTreeSet<u32>) -> Vec<u32> {
+        let on_tree = BTreeSet::from_iter(view.on_demand.iter().filter_map(|name| view.short_id_of(name)));
+        let direct = self
+            .retained
+            .iter()
+            .filter(|(id, retained)| retained.hop.via == **id);
+        let ids = direct.map(|(id, _)| *id);
+        ids.filter(|id| !routed.contains(id) && !on_tree.contains(id))
+            .collect()
     }
 
     fn senders(&self, view: &View) -> BTreeMap<Ipv6, Sender> {
@@ -419,6 +419,26 @@ impl Forwarding {
         }
         senders
     }
+}
+
+/// Returns the entry of `FLOODS` for a tree, with the short IDs of `further` neighbours that get the broadcasts too.
+fn flood_hops(view: &View, tree: &Tree, further: Vec<u32>) -> FloodHops {
+    let on_sleeve = |name: &PeerName| view.overlays.get(name) == Some(&Overlay::Sleeve);
+    let sleeve = tree.to.iter().any(on_sleeve).then_some(FLOOD_SLEEVE);
+    let on_fast_path = tree.to.iter().filter(|name| !on_sleeve(name));
+    let ids = on_fast_path.filter_map(|name| view.own_or_other_id(name));
+    let ids = BTreeSet::from_iter(ids.chain(further).filter_map(|id| u16::try_from(id).ok()));
+    let from = tree.from.and_then(|from| view.own_or_other_id(&from));
+    let mut entry = FloodHops {
+        from: from.unwrap_or_default(),
+        ..FloodHops::default()
+    };
+    // Sleeve comes first: excess next hops at the end are cut off.
+    for (slot, hop) in entry.hops.iter_mut().zip(sleeve.into_iter().chain(ids)) {
+        *slot = hop;
+        entry.count += 1;
+    }
+    entry
 }
 
 /// Returns whether a next hop keeps working after the daemon at either end has died.

@@ -213,6 +213,27 @@ fn next_hops_of_an_earlier_daemon_are_retained() {
 }
 
 #[test]
+fn inherited_next_hops_of_unknown_peers_can_be_forgotten() {
+    let hop_of = |n: u8| {
+        let id = 100 + u32::from(n);
+        (id, fast_path(n).next_hop(ShortId::new(id.into()).unwrap()))
+    };
+    let behind_unknown = (103, hop_of(4).1);
+    let unknown_behind_known = (105, hop_of(2).1);
+    let inherited = [hop_of(2), behind_unknown, hop_of(4), unknown_behind_known];
+    let mut forwarding = Forwarding::adopt(at(0), inherited.into());
+    let unconnected = View {
+        peers: view().peers,
+        ..View::default()
+    };
+    assert_eq!(forwarding.update(at(1), &unconnected).senders.len(), 2);
+    forwarding.forget_unidentified(&unconnected);
+    let tables = forwarding.update(at(2), &unconnected);
+    assert_eq!(tables.peers, [hop_of(2), (103, NextHop::default())].into());
+    assert_eq!(tables.senders.len(), 1);
+}
+
+#[test]
 fn a_changed_short_id_is_reported_with_the_old_one() {
     let mut forwarding = Forwarding::default();
     forwarding.update(at(0), &view());

@@ -112,6 +112,8 @@ pub struct Paths {
     has_new_host_keys: bool,
     /// Whether a peer has been evicted since then.
     has_evicted: bool,
+    /// Whether next hops that an earlier daemon has left must now belong to known peers.
+    distrusts_inherited: bool,
 }
 
 impl Paths {
@@ -132,6 +134,7 @@ impl Paths {
             without_sleeve: BTreeSet::new(),
             has_new_host_keys: false,
             has_evicted: false,
+            distrusts_inherited: false,
         }
     }
 
@@ -331,6 +334,13 @@ impl Paths {
         self.has_evicted = true;
     }
 
+    /// Keeps only those next hops of an earlier daemon whose peers this one knows. Any other may belong to a peer that was
+    /// evicted after that daemon's end, whose address need not have been saved.
+    pub fn distrust_inherited(&mut self) {
+        self.distrusts_inherited = true;
+        self.host.is_stale = true;
+    }
+
     /// Notes that routes or short IDs of the mesh have changed.
     pub fn topology_changed(&mut self) {
         self.host.is_stale = true;
@@ -372,7 +382,9 @@ impl Paths {
                         TrafficSource::Kernel(id) => mesh.short_id_owner(id),
                         TrafficSource::Sleeve(name) => Some(name),
                     };
-                    if let Some(name) = name.filter(|_| sample.sent_packets > 0) {
+                    if let Some(name) = name
+                        && sample.sent_packets > 0
+                    {
                         self.on_frames(now, mesh, name);
                     }
                     self.dispatch(now, mesh, name, PathInput::Traffic(vec![sample]));
@@ -497,6 +509,9 @@ impl Paths {
         let relayed_probes = Vec::from_iter(self.host.out.extract_if(.., |output| output.is_relayed_probe()));
         self.host.sleeve(SleeveCommand::Tables(Box::new(tables)));
         self.host.out.extend(relayed_probes);
+        if std::mem::take(&mut self.distrusts_inherited) {
+            self.forwarding.forget_unidentified(&view);
+        }
         if self.host.config.no_fastdp.is_none() {
             let tables = self.forwarding.update(now, &view);
             self.host.kernel(KernelCommand::Tables(tables));

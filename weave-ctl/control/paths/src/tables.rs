@@ -37,13 +37,11 @@ impl Sources<'_> {
         // while its kernel still forwards.
         let orphans = mesh
             .peers()
-            .filter(|peer| mesh.connection_to(peer.name).is_none() && peer.is_established_with(own));
+            .filter(|peer| peer.is_established_with(own) && mesh.connection_to(peer.name).is_none());
         let mut view = View {
             own_id: mesh.short_id_of(own).map_or(0, |id| id.get().into()),
             own_name: Some(own),
-            peers: numbered
-                .filter(|(name, id)| mesh.short_id_owner(*id) == Some(*name))
-                .collect(),
+            peers: numbered.collect(),
             routes: mesh
                 .unicast_routes()
                 .filter_map(|(to, via)| Some((to, via?)))

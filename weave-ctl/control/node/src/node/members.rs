@@ -34,6 +34,8 @@ pub(crate) enum Waiting {
 /// Progress of the roster's effects.
 #[derive(Default)]
 pub(super) struct Effects {
+    /// Whether the roster that was saved has taken effect. The earlier daemon had applied it to the kernel.
+    has_restored: bool,
     /// Peer names that were evicted at the last change.
     evicted: BTreeSet<PeerName>,
     /// Names of the ephemeral members at the last change.
@@ -97,6 +99,7 @@ impl Node {
                 self.gossip.handle(time, mesh::Input::Reconcile);
             }
         }
+        self.effects.has_restored = true;
         // Changes that arrive during a save go into the next one.
         if !self.saving.saves_credentials() {
             self.save_credentials();
@@ -136,6 +139,9 @@ impl Node {
             tracing::info!(peer = %name, error = %why, "disconnecting");
             self.close(time, conn, ConnectionError::other(why));
             new.insert(name);
+        }
+        if self.effects.has_restored && !new.is_empty() {
+            self.paths.distrust_inherited();
         }
         for name in new {
             let remembered = self.gossip.mesh.remembered(name);
