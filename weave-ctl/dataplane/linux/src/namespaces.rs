@@ -139,7 +139,14 @@ async fn open_with_nsid(nl: &Netlink, found: &Found) -> Option<(i32, Container)>
     Some((nl.nsid_of(&container.ns).await.ok()??, container))
 }
 
-impl ByNsid<'_> {
+impl<'a> ByNsid<'a> {
+    /// Returns a list without containers.
+    #[must_use]
+    pub fn empty(nl: &'a Netlink) -> Self {
+        let known = HashMap::new();
+        Self { nl, known }
+    }
+
     /// Opens the container with this ID; `None` if there is none, or if it has ended.
     pub async fn open(&self, nsid: Option<i32>) -> Option<Container> {
         // A new namespace may have taken the name and the inode number since the listing.

@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use weave_linux::bridge::is_port;
 use weave_linux::link::Link;
 use weave_linux::listeners::{self, Reports};
-use weave_linux::{Mac, NetError, namespaces};
+use weave_linux::namespaces::{self, ByNsid};
+use weave_linux::{Mac, NetError};
 use weave_node::Input;
 use weave_node::multicast::Groups;
 
@@ -62,12 +63,13 @@ async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
     let bridge = host.nl.link(&host.config.options.weave_bridge).await?;
     let reports = Reports::open(host.nl.ns(), bridge.index).await?;
     let mut ports = BTreeMap::new();
+    let mut containers = ByNsid::empty(&host.nl);
     let mut due = Instant::now() + REREAD;
     loop {
         let began = Instant::now();
         let found = host.nl.link_by_index(bridge.index).await?;
         found.ok_or_else(|| NetError::NoBridge(bridge.name.clone()))?;
-        if read(host, bridge.index, &mut ports).await? {
+        if read(host, bridge.index, &mut ports, &mut containers).await? {
             due = due.min(began + SOON);
         }
         sleep((4 * began.elapsed()).clamp(PAUSE.0, PAUSE.1)).await;
@@ -98,13 +100,19 @@ async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
 }
 
 /// Reads the ports that are not current, and tells the node and the worker. Returns whether a port is new or has changed.
-async fn read(host: &Shared, bridge: u32, ports: &mut BTreeMap<u32, Port>) -> Result<bool, NetError> {
+/// `containers` are kept from one call to the next, because listing them reads all of `/proc`.
+async fn read<'a>(
+    host: &'a Shared,
+    bridge: u32,
+    ports: &mut BTreeMap<u32, Port>,
+    containers: &mut ByNsid<'a>,
+) -> Result<bool, NetError> {
     let mut links = host.nl.ports(bridge).await?;
     // The ports of the overlays are isolated.
     links.retain(|link| link.running && !link.port.is_some_and(|port| port.isolated));
     let mut earlier = std::mem::take(ports);
     let mut has_changed = false;
-    let containers = tokio::sync::OnceCell::new();
+    let mut has_listed = false;
     for link in links {
         let known = earlier.remove(&link.index).filter(|port| port.link == link);
         has_changed |= known.is_none();
@@ -120,8 +128,13 @@ async fn read(host: &Shared, bridge: u32, ports: &mut BTreeMap<u32, Port>) -> Re
         };
         let mut groups = None;
         if let (Some(_), Some(_), Some(index)) = (mac, link.peer_nsid, link.peer) {
-            let containers = containers.get_or_init(|| namespaces::by_nsid(&host.nl)).await;
-            if let Some(container) = containers.open(link.peer_nsid).await {
+            let mut container = containers.open(link.peer_nsid).await;
+            if container.is_none() && !has_listed {
+                *containers = namespaces::by_nsid(&host.nl).await;
+                has_listed = true;
+                container = containers.open(link.peer_nsid).await;
+            }
+            if let Some(container) = container {
                 groups = listeners::joined_by_container(&container.ns, index).await;
             }
         }
