@@ -13,7 +13,7 @@ impl Report {
     pub fn peer_addresses(&self) -> BTreeSet<IpAddr> {
         let connected = self.router.remotes().map(|(connection, _)| &connection.address);
         let hosts = self.cluster.iter().flat_map(|cluster| &cluster.hosts);
-        let members = hosts.filter(|host| ["admin", "member", "ephemeral"].contains(&host.role.as_str()));
+        let members = hosts.filter(|host| matches!(host.role, Role::Admin | Role::Member | Role::Ephemeral));
         let latest = members.filter_map(|host| host.addresses.first());
         let parse = |text: &str| match text.parse::<SocketAddr>() {
             Ok(address) => Some(address.ip()),
@@ -76,18 +76,47 @@ pub struct Host {
     pub name: String,
     /// Public key in hexadecimal digits; empty if it is not enrolled.
     pub key: String,
-    /// `admin`, `member`, `ephemeral`, `revoked`, `void` or `not enrolled`.
-    pub role: String,
+    pub role: Role,
     /// Addresses at which it has listened, the latest first.
     pub addresses: Vec<String>,
     /// Time since it was reachable: 0 while it is, `None` if that is unknown.
     pub last_seen_seconds: Option<u64>,
 }
 
-impl Host {
+/// Standing of a host in a cluster with host keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// Member that may invite and revoke hosts.
+    Admin,
+    Member,
+    /// Member that the cluster removes when it has been absent.
+    Ephemeral,
+    Revoked,
+    /// The admin that admitted the host had already been revoked.
+    Void,
+    /// The host has only the password, while the cluster moves to host keys.
+    #[serde(rename = "not enrolled")]
+    NotEnrolled,
+}
+
+impl Role {
     /// Returns whether the host is no longer a member.
     #[must_use]
-    pub fn is_excluded(&self) -> bool {
-        ["revoked", "void"].contains(&self.role.as_str())
+    pub fn is_excluded(self) -> bool {
+        matches!(self, Self::Revoked | Self::Void)
+    }
+}
+
+impl std::fmt::Display for Role {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(match self {
+            Self::Admin => "admin",
+            Self::Member => "member",
+            Self::Ephemeral => "ephemeral",
+            Self::Revoked => "revoked",
+            Self::Void => "void",
+            Self::NotEnrolled => "not enrolled",
+        })
     }
 }

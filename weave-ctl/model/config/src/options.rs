@@ -88,8 +88,8 @@ pub struct Config {
         help_heading = "Other hosts"
     )]
     pub conn_limit: u32,
-    /// Largest cluster in which all hosts connect to each other, the same on all hosts. In a larger one each host
-    /// gossips with a few, and a pair gets its path at its first packet
+    /// Largest cluster in which all hosts connect to each other. In a larger one each host gossips with a few, and a
+    /// pair gets its path at its first packet. The highest value in the cluster applies
     #[arg(
         long,
         value_name = "COUNT",

@@ -1,6 +1,6 @@
 //! Checks of a cluster with host keys.
 
-use weave_api_types::hosts::Lease;
+use weave_api_types::hosts::{Lease, Role};
 
 use super::{Code, Finding, View, seconds};
 
@@ -9,19 +9,19 @@ const FIRST_LEASE: u64 = 10;
 
 impl View<'_> {
     /// Returns whether the roster has a host with this peer name, and all such hosts have one of these roles.
-    fn has_role(&self, name: &str, roles: &[&str]) -> bool {
+    fn has_role(&self, name: &str, roles: &[Role]) -> bool {
         let all = self.roles.get(name);
         all.is_some_and(|all| all.iter().all(|role| roles.contains(role)))
     }
 
     /// Returns whether a peer is shut out for good.
     pub(super) fn is_revoked(&self, name: &str) -> bool {
-        self.has_role(name, &["revoked", "void"])
+        self.has_role(name, &[Role::Revoked, Role::Void])
     }
 
     /// Returns whether a peer's absence is no fault, as it is revoked or ephemeral.
     pub(super) fn may_be_absent(&self, name: &str) -> bool {
-        self.has_role(name, &["revoked", "void", "ephemeral"])
+        self.has_role(name, &[Role::Revoked, Role::Void, Role::Ephemeral])
     }
 }
 

@@ -38,6 +38,7 @@ pub use code::Code;
 pub use facts::HostFacts;
 pub use finding::{Finding, Fix, Severity, link_causes, subjects_overlap};
 use names::Names;
+use weave_api_types::hosts::Role;
 use weave_api_types::{Remote, Report};
 
 /// Input of the checks of a running daemon.
@@ -46,7 +47,7 @@ struct View<'a> {
     facts: &'a HostFacts,
     names: Names,
     /// Roles in the roster, by peer name. A member may have the name of a revoked host.
-    roles: BTreeMap<&'a str, Vec<&'a str>>,
+    roles: BTreeMap<&'a str, Vec<Role>>,
 }
 
 impl<'a> View<'a> {
@@ -54,10 +55,7 @@ impl<'a> View<'a> {
         let names = Names::new(report);
         let mut roles = BTreeMap::<_, Vec<_>>::new();
         for host in report.cluster.iter().flat_map(|cluster| &cluster.hosts) {
-            roles
-                .entry(host.name.as_str())
-                .or_default()
-                .push(host.role.as_str());
+            roles.entry(host.name.as_str()).or_default().push(host.role);
         }
         Self {
             report,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
+use weave_api_types::hosts::Role;
 use weave_api_types::{Report, State};
 
 use crate::messages::{ClusterView, Silence};
@@ -39,7 +40,7 @@ pub struct Row {
     pub peer: Option<String>,
     /// Public key in hexadecimal digits.
     pub key: Option<String>,
-    pub role: Option<String>,
+    pub role: Option<Role>,
     /// Address at which this host reaches it, or last did.
     pub address: Option<IpAddr>,
     pub path: Path,
@@ -76,12 +77,12 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
             name: host.nick_name.clone(),
             peer: Some(host.name.clone()),
             key: Some(host.key.clone()).filter(|key| !key.is_empty()),
-            role: Some(host.role.clone()),
+            role: Some(host.role),
             address: host.addresses.first().and_then(|address| ip_of(address)),
             down_seconds: host.last_seen_seconds.filter(|seconds| *seconds > 0),
             ..Row::default()
         };
-        if host.is_excluded() {
+        if host.role.is_excluded() {
             // The same machine may have joined again with a new key.
             known.retain(|peer, other| *peer != host.name || other.role.is_some());
             row.path = Path::Excluded;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weave_api_types::hosts::{Cluster, Host, Lease};
+use weave_api_types::hosts::{self, Cluster, Host, Lease};
 use weave_membership::roster::{Refusal, Role};
 use weave_types::name::PeerName;
 
@@ -31,14 +31,15 @@ impl Trust {
         let ours = self.credentials()?;
         let mesh = around.mesh;
         let roster = &ours.roster;
-        let row = |nick_name, name: PeerName, key, role: &str, is_in: bool| {
+        let row = |nick_name, name: PeerName, key, role: hosts::Role| {
+            let is_in = !role.is_excluded();
             let known = if is_in { mesh.remembered(name) } else { None };
             let addresses = known.iter().flat_map(|peer| &peer.addresses);
             Host {
                 nick_name,
                 name: name.to_string(),
                 key,
-                role: role.to_owned(),
+                role,
                 addresses: addresses.map(ToString::to_string).collect(),
                 last_seen_seconds: if is_in && mesh.peer(name).is_some() {
                     Some(0)
@@ -49,16 +50,25 @@ impl Trust {
             }
         };
         let admitted = roster.hosts().iter().map(|(key, host)| {
-            let role = match host.lease {
-                Some(_) if host.is_member() => "ephemeral".to_owned(),
-                _ => format!("{:?}", host.role).to_lowercase(),
+            let role = match host.role {
+                Role::Admin => hosts::Role::Admin,
+                Role::Member if host.lease.is_some() => hosts::Role::Ephemeral,
+                Role::Member => hosts::Role::Member,
+                Role::Revoked => hosts::Role::Revoked,
+                Role::Void => hosts::Role::Void,
             };
             let nickname = host.nickname.clone();
-            row(nickname, host.name, key.to_string(), &role, host.is_member())
+            row(nickname, host.name, key.to_string(), role)
         });
         let others = self.not_enrolled(around).into_iter();
-        let others =
-            others.map(|name| row(report_name(mesh, name), name, String::new(), "not enrolled", true));
+        let others = others.map(|name| {
+            row(
+                report_name(mesh, name),
+                name,
+                String::new(),
+                hosts::Role::NotEnrolled,
+            )
+        });
         let mut hosts = Vec::from_iter(admitted.chain(others).take_while(|_| detail == Detail::All));
         hosts.sort_by(|a, b| a.nick_name.cmp(&b.nick_name));
 

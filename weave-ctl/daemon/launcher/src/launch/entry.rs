@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use futures_util::future::{TryFutureExt as _, select_ok};
+use weave_api_types::hosts;
 use weave_api_types::v1::cluster::InitCluster;
 use weave_client::output::progress;
 use weave_config::{Layer, Origin};
@@ -104,7 +105,7 @@ fn check_unchanged(wanted: &Layers, env: &Env) -> Outcome {
 }
 
 /// Returns the cluster of the running daemon; `None` if that has no host keys.
-fn running_cluster(env: &Env) -> Result<Option<weave_api_types::hosts::Cluster>, Failure> {
+fn running_cluster(env: &Env) -> Result<Option<hosts::Cluster>, Failure> {
     // The daemon may have started after this command, and at another address.
     let mut env = env.clone();
     env.follow_daemon();
@@ -131,7 +132,7 @@ pub fn init(start: StartArgs, env: &Env) -> Outcome {
         && cluster
             .hosts
             .iter()
-            .any(|host| host.key == cluster.key && host.role == "admin")
+            .any(|host| host.key == cluster.key && host.role == hosts::Role::Admin)
     {
         out("This host is already an admin of a cluster. Nothing was changed.\n");
         return Ok(());

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use weave_api_types::Report;
 use weave_client::client::Client;
 use weave_client::peers::resolve;
 use weave_daemon::options::LaunchOptions;
@@ -37,10 +38,19 @@ pub(super) async fn print(client: &Client, options: &LaunchOptions) -> Result<bo
             last = state;
             since = Instant::now();
         }
-        if joining.is_settled && (!has_peers || since.elapsed() >= STEADY) || started.elapsed() >= LIMIT {
+        let is_complete = !has_peers || joining.has_joined && has_all_members(&report);
+        if joining.is_settled && (is_complete || since.elapsed() >= STEADY) || started.elapsed() >= LIMIT {
             out(&joining.text);
             return Ok(joining.has_joined);
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+/// Returns whether the roster shows that no further host will be reported.
+fn has_all_members(report: &Report) -> bool {
+    report.cluster.as_ref().is_some_and(|cluster| {
+        let mut members = cluster.hosts.iter().filter(|host| !host.role.is_excluded());
+        members.all(|host| host.last_seen_seconds == Some(0))
+    })
 }
