@@ -17,6 +17,8 @@ use weave_tests::wiretap::{Wiretap, secret_pings};
 const PASSWORD: &str = "correct horse battery staple";
 const ENCRYPTED: &str = "established encrypted";
 const FILE: &str = "weave-credentials.json";
+/// Exit status of `revoke` if a host has not confirmed the revocation.
+const UNCONFIRMED: i32 = 2;
 
 /// Runs `init` or `join`.
 fn enter(host: &Host, command: &str, more: &[&str]) -> Result<Output> {
@@ -50,6 +52,25 @@ fn join(host: &Host, admin: &Host, options: &[&str]) -> Result<()> {
         "{output}"
     );
     host.wait_connection_to(admin, &["established"]).map(drop)
+}
+
+/// Revokes a host. A busy machine may need longer for the confirmations than the command waits.
+fn revoke_host(admin: &Host, name: &str) -> Result<()> {
+    let output = admin.weave(&["revoke", name])?;
+    ensure!([0, UNCONFIRMED].contains(&output.code), "{output}");
+    Ok(())
+}
+
+/// Revokes a host while h3 cannot hear of it. Returns the record that the command prints for h3.
+fn revoke_without_h3(admin: &Host, name: &str) -> Result<String> {
+    let output = admin.weave(&["revoke", name])?;
+    let names_h3 = |line: &str| line.contains("have not confirmed") && line.ends_with(" h3");
+    ensure!(
+        output.code == UNCONFIRMED && output.stdout.lines().any(names_h3),
+        "{output}"
+    );
+    let record = output.stdout.split_whitespace().last();
+    Ok(record.unwrap_or_default().to_owned())
 }
 
 /// Waits until a command prints all these texts. Columns are separated by one space.
@@ -267,7 +288,7 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
     // One host is down, and its kernel goes on forwarding. The victim's daemon is dead, so it cannot comply.
     late.kill_daemon()?;
     victim.kill_daemon()?;
-    ensure!(admin.weave(&["revoke", "h4"])?.ok()?.contains("h4 is revoked"));
+    revoke_without_h3(admin, "h4")?;
     late.weave(&["launch", "--resume"])?.ok()?;
     for (host, end) in lab.hosts().iter().zip(&ends).take(3) {
         wait_roles(host, "h1:admin h2:member h3:member h4:revoked")?;
@@ -333,7 +354,7 @@ fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
         ends[1].container.wait_ping(ends[0].ip)?;
 
         let partition = lab.partition(&[true, false, false, false])?;
-        admin.weave(&["revoke", "h2"])?.ok()?;
+        revoke_without_h3(admin, "h2")?;
         join(friend, rogue, &["--admin"])?;
         rogue.sh(&format!("{}; weave-ctl policy delete honest", apply("backdated")))?;
         wait_output(member, "weave-ctl policy list", &["backdated"])?;
@@ -357,8 +378,49 @@ fn what_a_revoked_admin_has_done_in_a_partition_is_undone() {
             "not the recovery key",
         )?;
         recover(&recovery)?.ok()?;
-        member.weave(&["revoke", "h1"])?.ok()?;
+        revoke_host(member, "h1")?;
         wait_roles(member, "h1:revoked h2:revoked h3:admin h4:void")
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn revoke_names_the_hosts_that_have_not_confirmed_and_its_record_tells_them() {
+    Plan::mesh(3).test("confirm", |lab: &Lab| {
+        let [admin, rogue, member] = lab.hosts() else {
+            unreachable!()
+        };
+        init(admin, &[])?;
+        join(rogue, admin, &[])?;
+        join(member, admin, &[])?;
+        let ends = [rogue.endpoint("a")?, member.endpoint("b")?];
+        ends[0].container.wait_ping(ends[1].ip)?;
+
+        let partition = lab.partition(&[true, false, false])?;
+        let record = &revoke_without_h3(admin, "h2")?;
+        ends[0].container.wait_ping(ends[1].ip)?;
+
+        let truncated = &record[..record.len() - 8];
+        refused(
+            member.weave(&["revoke", "--apply", truncated])?,
+            "not a complete revocation",
+        )?;
+        ensure!(
+            member
+                .weave(&["revoke", "--apply", record])?
+                .ok()?
+                .contains("h2 is revoked here now")
+        );
+        wait_roles(member, "h1:admin h2:revoked h3:member")?;
+        ends[0].container.no_ping(ends[1].ip)?;
+
+        partition.unblock()?;
+        member.weave(&["connect", &admin.address().to_string()])?.ok()?;
+        wait_output(
+            admin,
+            "weave-ctl revoke h2",
+            &["All remaining hosts have confirmed"],
+        )
     });
 }
 
@@ -374,11 +436,10 @@ fn the_recovery_key_frees_a_host_that_a_revoked_admin_has_captured() {
         join(member, rogue, &[])?;
         wait_roles(admin, "h1:admin h2:admin h3:member")?;
         let partition = lab.partition(&[true, false, false])?;
-        admin.sh(&format!(
-            "echo {recovery} | weave-ctl revoke --recovery-key-file - h2"
-        ))?;
+        let command = format!("echo {recovery} | weave-ctl revoke --recovery-key-file - h2");
+        admin.exec(&["sh", "-c", &command])?.fails_with(UNCONFIRMED)?;
         // The old connections would deliver the revocation once the partition has healed.
-        rogue.weave(&["revoke", "h1"])?.ok()?;
+        revoke_host(rogue, "h1")?;
         wait_roles(member, "h1:revoked h2:admin h3:member")?;
         partition.unblock()?;
         admin.weave(&["connect", &member.address().to_string()])?.ok()?;

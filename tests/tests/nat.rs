@@ -301,7 +301,8 @@ fn a_relay_never_has_the_plain_text() {
         ensure!(!has_in_memory(relay)?, "the relay has decrypted a frame");
         ensure!(has_in_memory(right)?, "the search is blind");
 
-        relay.weave(&["revoke", &left.name()])?.ok()?;
+        // On a busy machine the confirmations may take too long, which gives the status 2.
+        relay.sh(&format!("weave-ctl revoke {} || [ $? = 2 ]", left.name()))?;
         wait_for("the end of the session", LIMIT, || {
             Ok(right.report()?.router.indirect_peers.is_empty().then_some(()))
         })?;

@@ -1,11 +1,11 @@
-//! `weave invite`,  `revoke`, `lock` and `recover`: the hosts of a cluster with host keys (cli.md 4.18).
+//! `weave invite`, `revoke`, `lock` and `recover`: the hosts of a cluster with host keys (cli.md 4.18).
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use weave_api_types::Router;
 use weave_api_types::hosts::Cluster;
-use weave_api_types::v1::cluster::{ListInvitations, LockCluster};
+use weave_api_types::v1::cluster::{ApplyRevocation, ListInvitations, LockCluster};
 use weave_client::output::{note, progress};
 use weave_client::within;
 use weave_config::duration;
@@ -16,6 +16,9 @@ use crate::client::Client;
 
 use crate::terminal::{Format, READ_TIMEOUT};
 use crate::{Env, Failure, Outcome, out};
+
+/// Exit status of `revoke` if a host has not confirmed the revocation.
+const UNCONFIRMED: u8 = 2;
 
 /// Print a command that adds another host to the cluster
 #[derive(Debug, clap::Args)]
@@ -61,14 +64,20 @@ pub(crate) struct InviteArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Run it on an admin. The host can only return with 'weave reset' and a new token.\n\n\
-    Examples:\n  weave revoke host2\n  weave revoke --recovery-key-file key host1"
+    The command waits up to 10 s for the other hosts to confirm the revocation. If some don't, it names them, prints a command \
+    that tells them, and exits with status 2. Run it again to check.\n\n\
+    Examples:\n  weave revoke host2\n  weave revoke --recovery-key-file key host1\n  weave revoke --apply WEAVE-REVOCATION-..."
 )]
 pub(crate) struct RevokeArgs {
     /// Sign with the recovery key (- for standard input), so that a revoked admin cannot revoke this host in return
     #[arg(long, value_name = "FILE")]
     recovery_key_file: Option<PathBuf>,
+    /// Enforce a revocation that another host has printed (- for standard input); works on any host
+    #[arg(long, value_name = "RECORD", exclusive = true)]
+    apply: Option<String>,
     /// Name or key of the host, as shown by 'weave hosts --keys'
-    host: String,
+    #[arg(required_unless_present = "apply")]
+    host: Option<String>,
 }
 
 /// Finish migrating from a password to host keys
@@ -163,8 +172,24 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
 }
 
 pub(super) async fn revoke(args: RevokeArgs, env: &Env) -> Outcome {
-    let revoked = trust::revoke(args.host, args.recovery_key_file.as_deref(), env).await?;
+    if let Some(record) = args.apply {
+        return apply_revocation(record, env).await;
+    }
+    let host = args.host.unwrap_or_default();
+    let revoked = trust::revoke(host, args.recovery_key_file.as_deref(), env).await?;
     out(&revoked.to_string());
+    if revoked.unconfirmed.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::silent(UNCONFIRMED))
+    }
+}
+
+async fn apply_revocation(mut record: String, env: &Env) -> Outcome {
+    if record == "-" {
+        record = std::io::read_to_string(std::io::stdin()).map_err(Failure::error)?;
+    }
+    out(&env.client().send(&ApplyRevocation { record }).await?.to_string());
     Ok(())
 }
 

@@ -44,6 +44,8 @@ pub enum ClientRequest {
     Admit(String, u32),
     /// Execute this command about host keys, given as JSON. It may be refused.
     Trust(String),
+    /// Ask for confirmations of the revocation of this key.
+    Confirmations(weave_membership::roster::PublicKey),
     /// Return the complete report.
     Report,
 }
@@ -98,6 +100,8 @@ pub struct Ledger {
     pub refused: u64,
     /// Reasons of the refused requests about named networks.
     pub network_refusals: Vec<String>,
+    /// Hosts that had not confirmed a revocation when it was last asked.
+    pub unconfirmed: Option<Vec<String>>,
     /// Number of admitted containers.
     pub admitted: u64,
     /// Longest time until an answer.

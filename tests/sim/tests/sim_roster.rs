@@ -9,7 +9,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use weave_ipam::mode::InitMode;
 use weave_membership::roster::{Credentials, Hex, SecretKey};
 use weave_node::TrustRequest;
-use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name, node_of};
+use weave_sim::{ClientRequest, Daemon, DiskHealth, Launch, Settings, World, name, node_of};
 
 const SEEDS: u64 = 6;
 const PEERS: usize = 7;
@@ -228,4 +228,29 @@ fn a_revocation_ends_the_next_hops_at_once_and_the_others_keep_theirs() {
             );
         }
     }
+}
+
+#[test]
+fn only_the_signature_of_a_host_that_has_saved_a_revocation_confirms_it() {
+    let mut cluster = Cluster::new(0);
+    let key = cluster.saved(3).key.public();
+    let unconfirmed = |world: &mut World<Daemon>| {
+        // The first request asks, and the second finds the answers.
+        for _ in 0..2 {
+            world.send_request(0, ClientRequest::Confirmations(key));
+            world.run(2);
+        }
+        world.ledger.unconfirmed.take().map(|hosts| hosts.join(" "))
+    };
+    assert_eq!(unconfirmed(&mut cluster.world), None);
+    cluster.world.set_disk(4, DiskHealth::Hangs);
+    cluster.world.partition(|node| usize::from(node == 5));
+    cluster.revoke(0, 3);
+    cluster.world.run(2);
+    assert_eq!(unconfirmed(&mut cluster.world).unwrap(), "host4 host5");
+    cluster.world.set_disk(4, DiskHealth::Works);
+    cluster.world.partition(|_| 0);
+    cluster.wait_members(&[0, 1, 2, 4, 5, 6]);
+    cluster.world.run(30);
+    assert_eq!(unconfirmed(&mut cluster.world).unwrap(), "");
 }

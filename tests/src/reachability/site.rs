@@ -282,7 +282,7 @@ impl<'a> Site<'a> {
             }
             Change::Revoke => {
                 self.is_in_flux = true;
-                format!("weave-ctl revoke {}", self.host(1).name())
+                format!("weave-ctl revoke {} || [ $? = 2 ]", self.host(1).name())
             }
             Change::Restart { is_killed: false } => "weave-ctl stop; weave-ctl launch --resume".to_owned(),
             Change::Restart { is_killed: true } => {

@@ -89,6 +89,7 @@ impl World<Daemon> {
             }),
             ClientRequest::SaveDocument(..) => Request::Flush,
             ClientRequest::Trust(json) => Request::Trust(serde_json::from_str(&json).unwrap()),
+            ClientRequest::Confirmations(key) => Request::Confirmations(key),
             ClientRequest::Report => Request::Report(Detail::All),
             ClientRequest::Admit(name, ifindex) => {
                 let workload = Workload {
@@ -155,6 +156,9 @@ impl World<Daemon> {
                 Ok(_),
             ) => {}
             (ClientRequest::Trust(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
+            (ClientRequest::Confirmations(_), Ok(Reply::Unconfirmed(hosts))) => {
+                self.ledger.unconfirmed = hosts
+            }
             (ClientRequest::Report, Ok(Reply::Report(_))) => {}
             (ClientRequest::Name { name, exists }, Ok(_)) => {
                 let key = weave_node::names::key(

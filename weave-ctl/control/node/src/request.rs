@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use weave_api_types::v1::cluster::{
-    InvitationList, Locked, PasswordFinished, PasswordProgress, Recovered, Revoked,
+    AppliedRevocation, InvitationList, Locked, PasswordFinished, PasswordProgress, Recovered, Revoked,
 };
 use weave_api_types::v1::{self, ErrorCode};
 use weave_ipam::adopt::Adopted;
@@ -97,6 +97,8 @@ pub enum Request {
     },
     /// Command about host keys.
     Trust(TrustRequest),
+    /// Asks the hosts that have not confirmed the revocation of this key yet, and lists them.
+    Confirmations(weave_membership::roster::PublicKey),
     /// Registers a DNS name. With `unless_removed`, a name that the user has removed is skipped.
     AddName {
         owner: String,
@@ -249,11 +251,14 @@ replies! {
     Removed(Option<u32>),
     Network(Network),
     PasswordProgress(PasswordProgress),
-PasswordFinished(PasswordFinished),
-Invitations(InvitationList),
-Revoked(Revoked),
-Locked(Locked),
-Recovered(Recovered),
+    PasswordFinished(PasswordFinished),
+    Invitations(InvitationList),
+    Revoked(Revoked),
+    AppliedRevocation(AppliedRevocation),
+    /// Nicknames of the hosts that have not confirmed a revocation; `None` if it is not in force.
+    Unconfirmed(Option<Vec<String>>),
+    Locked(Locked),
+    Recovered(Recovered),
     Names(Vec<(Id, State)>),
     /// Warnings for the user.
     Warnings(Vec<String>),

@@ -11,6 +11,7 @@
 //!   bound to that key.
 
 mod commands;
+mod confirmations;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,6 +72,8 @@ pub(crate) struct Trust {
     is_changed: bool,
     /// Whether the credentials have changed since their last save began.
     pub(crate) is_unsaved: bool,
+    /// Whether the disk has the credentials as they are.
+    pub(crate) is_on_disk: bool,
     /// Whether this host's key is on the disk. It asks for no admission before that.
     pub(crate) is_key_saved: bool,
     /// Whether an older process with this host's key is running.
@@ -79,6 +82,7 @@ pub(crate) struct Trust {
     mismatched: BTreeSet<PeerName>,
     /// Received messages about leases, with their signers.
     lease_messages: Vec<(PublicKey, lease::Message)>,
+    confirmations: confirmations::Confirmations,
 }
 
 impl Trust {
@@ -94,10 +98,12 @@ impl Trust {
             is_changed: is_saved,
             // One of the copies may be missing.
             is_unsaved: is_saved,
+            is_on_disk: is_saved,
             is_key_saved: is_saved,
             is_clone: false,
             mismatched: BTreeSet::new(),
             lease_messages: Vec::new(),
+            confirmations: confirmations::Confirmations::default(),
         }
     }
 
@@ -123,6 +129,7 @@ impl Trust {
             return None;
         };
         self.is_unsaved = true;
+        self.is_on_disk = false;
         self.checksum.take();
         Some(Arc::make_mut(credentials))
     }
@@ -374,8 +381,14 @@ impl RecordSet for Trust {
         lines
     }
 
-    /// Queues a message about a lease, or enrols a host. Until the cluster is locked, whoever has the password is a member.
+    /// Handles a message about a revocation or a lease, or enrols a host. Until the cluster is locked, whoever has the password
+    /// is a member.
     fn on_message(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) {
+        if let Ok(message) = serde_json::from_slice(payload)
+            && let Some(signer) = Purpose::Confirmation.signer(&String::from_utf8_lossy(payload))
+        {
+            return self.on_confirmation_message(out, signer, message);
+        }
         if self.lease_messages.len() < MAX_LEASE_MESSAGES
             && let Ok(message) = serde_json::from_slice(payload)
             && let Some(signer) = Purpose::Lease.signer(&String::from_utf8_lossy(payload))

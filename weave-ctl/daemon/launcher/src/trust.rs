@@ -198,6 +198,7 @@ pub async fn revoke(host: String, key_file: Option<&Path>, env: &Env) -> Result<
         Some(file) => Some(read_recovery_key(Some(file))?),
         None => None,
     };
+    weave_client::output::progress("Revoking, and waiting for the other hosts to confirm...");
     env.client().send(&RevokeHost { host, recovery_key }).await
 }
 

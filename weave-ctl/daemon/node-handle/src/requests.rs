@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_api_types::v1::cluster::{
-    FinishPassword, Invitation, InvitationList, LockCluster, Locked, PasswordFinished, PasswordProgress,
-    Recovered, Revoked,
+    AppliedRevocation, FinishPassword, Invitation, InvitationList, LockCluster, Locked, PasswordFinished,
+    PasswordProgress, Recovered, Revoked,
 };
 use weave_ipam::adopt::Adopted;
 use weave_ipam::operations::ClaimOptions;
-use weave_membership::roster::{Fingerprint, SecretKey};
+use weave_membership::roster::{Fingerprint, PublicKey, SecretKey};
 use weave_mesh::crypto::Password;
 use weave_names::entry::{Id, Scope, State};
 use weave_names::names::Filter;
@@ -415,6 +415,23 @@ impl NodeHandle {
     pub async fn revoke(&self, host: String, recovery: Option<SecretKey>) -> Result<Revoked, RequestError> {
         self.ask(Request::Trust(TrustRequest::Revoke { host, recovery }))
             .await
+    }
+
+    /// Asks the other members to confirm the revocation of a key, and returns the nicknames of those that have not yet.
+    ///
+    /// # Errors
+    /// If the key is not revoked.
+    pub async fn unconfirmed(&self, key: PublicKey) -> Result<Vec<String>, RequestError> {
+        let unconfirmed: Option<Vec<String>> = self.ask(Request::Confirmations(key)).await?;
+        unconfirmed.ok_or_else(|| RequestError::bad("the revocation has become void: see 'weave hosts'"))
+    }
+
+    /// Takes a revocation that `weave revoke` has printed on another host.
+    ///
+    /// # Errors
+    /// If the text is damaged, or the revocation does not count in this cluster.
+    pub async fn apply_revocation(&self, record: String) -> Result<AppliedRevocation, RequestError> {
+        self.ask(Request::Trust(TrustRequest::Apply(record))).await
     }
 
     /// Makes this host an admin.

@@ -179,7 +179,8 @@ pub(crate) async fn authenticate(
         }
         Err(why) => {
             // The refusal is reported, whether the remote gets it or not.
-            let _ = send(writer, &Hello::Refused(why, roster.proof_of_revocation(key))).await;
+            let proof = roster.proof_of_revocation(key).map(|proof| proof.lines);
+            let _ = send(writer, &Hello::Refused(why, proof.unwrap_or_default())).await;
             link.close_gracefully().await;
             Err(HandshakeFailure::Unwelcome(remote, why, root_revocations))
         }

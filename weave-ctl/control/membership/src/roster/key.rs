@@ -89,6 +89,8 @@ pub enum Purpose {
     Indirect,
     /// Message between an ephemeral host and its lessor.
     Lease,
+    /// Question whether a revocation is in force, or its answer.
+    Confirmation,
 }
 
 impl Purpose {
@@ -100,6 +102,7 @@ impl Purpose {
             Self::Connection => "connection",
             Self::Indirect => "distant",
             Self::Lease => "lease",
+            Self::Confirmation => "confirmation",
         };
         format!("weave {name}\n{signed}")
     }

@@ -3,6 +3,7 @@
 
 mod ephemeral;
 mod key;
+pub mod revocation;
 pub mod setting;
 #[cfg(test)]
 mod tests;
@@ -461,15 +462,6 @@ impl Roster {
             key = record.by;
         }
         chain
-    }
-
-    /// Returns the records that prove to a host that it was revoked.
-    #[must_use]
-    pub fn proof_of_revocation(&self, key: PublicKey) -> Vec<String> {
-        let first = self.revocations.of.get(&key).and_then(|all| all.first());
-        first.map_or_else(Vec::new, |one| {
-            [self.chain(one.by), vec![one.line.clone()]].concat()
-        })
     }
 
     /// Returns the revocations that the recovery key has signed, as many as fit into a handshake.

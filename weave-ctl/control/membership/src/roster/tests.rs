@@ -201,7 +201,10 @@ fn a_host_proves_its_membership_to_one_that_has_never_heard_of_it() {
     assert_eq!(revoked.check(key(6), &smuggled), Err(Refusal::NotMember));
     assert_eq!(revoked.check(key(2), &smuggled), Err(Refusal::Revoked));
     assert_eq!(
-        plus(&old, &Vec::from_iter(&revoked.proof_of_revocation(key(2)))),
+        plus(
+            &old,
+            &Vec::from_iter(&revoked.proof_of_revocation(key(2)).unwrap().lines)
+        ),
         revoked
     );
 }

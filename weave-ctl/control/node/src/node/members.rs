@@ -199,6 +199,7 @@ impl Node {
             tracing::error!(error = %why, "cannot save the key and the roster");
         }
         self.effects.has_failed = failure.is_some();
+        self.gossip.parts.trust.is_on_disk = failure.is_none() && !self.gossip.parts.trust.is_unsaved;
         if failure.is_none() && !std::mem::replace(&mut self.gossip.parts.trust.is_key_saved, true) {
             self.gossip.trust(time, |trust, out| trust.enrol(out));
         }

@@ -150,6 +150,12 @@ impl Node {
                 self.answer_when_saved(id, reply);
                 Ok(When::Later)
             }
+            Request::Confirmations(key) => {
+                let unconfirmed = self
+                    .gossip
+                    .trust(time, |trust, out| trust.ask_for_confirmations(out, key));
+                Ok(When::Now(unconfirmed.into()))
+            }
             Request::ChangePassword(_) | Request::FinishPassword { .. }
                 if self.gossip.parts.trust.locked().is_some() =>
             {

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use weave_api_types::v1::cluster::{self, InvitationList, Locked, Recovered, Revoked};
+use weave_api_types::v1::cluster::{self, AppliedRevocation, InvitationList, Locked, Recovered, Revoked};
 use weave_membership::lease::MIN_ABSENCE;
+use weave_membership::roster::revocation::Proof;
 use weave_membership::roster::token::Invitation;
 use weave_membership::roster::{
-    Credentials, Fingerprint, PublicKey, Purpose, Role, Roster, SecretKey, Statement,
+    Credentials, Fingerprint, Host, PublicKey, Purpose, Role, Roster, SecretKey, Statement,
 };
 use weave_mesh::core::Mesh;
 use weave_policy::records::Records;
@@ -43,6 +44,8 @@ pub enum TrustRequest {
         host: String,
         recovery: Option<SecretKey>,
     },
+    /// Takes a revocation that another host has printed.
+    Apply(String),
     /// Disables the password. `force`: although hosts are not enrolled.
     Lock {
         force: bool,
@@ -62,23 +65,31 @@ pub(crate) struct Surroundings<'a> {
 }
 
 /// Returns the key of the member that a user means.
-fn find(roster: &Roster, text: &str) -> Result<PublicKey, String> {
-    let all = roster.hosts().iter();
-    // A host chooses its nickname, so none hides the key or the peer name of another.
-    let is_exact = |key: &PublicKey, name: PeerName| {
-        text.len() >= 8 && key.to_string().starts_with(text) || name.to_string() == text
+///
+/// A host chooses its nickname, and can announce another one than the roster has. So it can copy the name of a victim, or the
+/// beginning of its key. A text that fits several members in any way therefore means none.
+fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
+    if let Some(key) = text.parse().ok().filter(|key| roster.hosts().contains_key(key)) {
+        return Ok(key);
+    }
+    let fits = |(key, host): &(&PublicKey, &Host)| {
+        let is_key = text.len() >= 8 && key.to_string().starts_with(text);
+        let is_announced = mesh.peer(host.name).is_some_and(|peer| peer.nickname == text);
+        is_key || is_announced || host.nickname == text || host.name.to_string() == text
     };
-    let is_nickname = !all.clone().any(|(key, host)| is_exact(key, host.name));
-    let found = Vec::from_iter(
-        all.filter(|(key, host)| is_exact(key, host.name) || is_nickname && host.nickname == text),
-    );
+    let found = Vec::from_iter(roster.hosts().iter().filter(fits));
     let members = Vec::from_iter(found.iter().filter(|(_, host)| host.role != Role::Revoked));
     match (members.as_slice(), found.first()) {
         ([(key, _)], _) | ([], Some((key, _))) => Ok(**key),
         ([], None) => Err(format!("no host is called {text}: see 'weave hosts'")),
-        _ => Err(format!(
-            "several hosts are called {text}: give the key of one, as 'weave hosts --keys' shows it"
-        )),
+        _ => {
+            let describe =
+                |(key, host): &&(&PublicKey, &Host)| format!("\n  {key}  joined as {}", host.nickname);
+            let listed = String::from_iter(members.iter().map(describe));
+            Err(format!(
+                "several hosts are called {text}. Give the whole key of one:{listed}"
+            ))
+        }
     }
 }
 
@@ -124,15 +135,18 @@ impl Trust {
         around: &Surroundings<'_>,
         request: TrustRequest,
     ) -> Result<Reply, String> {
-        if let TrustRequest::Create(recovery) = &request {
-            return self.create(recovery);
+        match &request {
+            TrustRequest::Create(recovery) => return self.create(recovery),
+            // The revocation may void the record by which this host is shut out.
+            TrustRequest::Apply(text) => return self.apply(text),
+            _ => {}
         }
         let ours = self.credentials().ok_or(NO_KEYS)?.clone();
         if let Some(why) = self.shut_out() {
             return Err(why);
         }
         match request {
-            TrustRequest::Create(_) => Ok(().into()),
+            TrustRequest::Create(_) | TrustRequest::Apply(_) => Ok(().into()),
             TrustRequest::Invite {
                 id,
                 uses,
@@ -224,38 +238,52 @@ impl Trust {
         let roster = &ours.roster;
         recovery.map_or_else(|| check_admin(ours), |key| check_recovery(roster, key))?;
         self.locked().ok_or(NOT_LOCKED)?;
-        let key = find(roster, text)?;
+        let key = find(roster, around.mesh, text)?;
         let host = roster.hosts().get(&key).ok_or(NO_KEYS)?;
-        let mut revoked = Revoked {
-            nickname: host.nickname.clone(),
-            key: key.to_string(),
-            ..Revoked::default()
-        };
         if key == ours.key.public() {
             return Err("a host cannot revoke itself: run this on another admin".to_owned());
-        } else if host.role == Role::Revoked && recovery.is_none() {
-            return Ok(revoked.into());
         }
-        let is_met = |name| {
-            around.mesh.peer(name).is_some()
-                || around.mesh.remembered(name).is_some()
-                || around.owners.contains(&name)
-        };
-        let revocation = roster.revocation(key, around.policies.signed_by(key), is_met);
-        let line = recovery.unwrap_or(&ours.key).sign(Purpose::Roster, &revocation);
-        if !self.add(&[line]) && host.role != Role::Revoked {
-            return Err(FULL.to_owned());
+        let changed = host.role != Role::Revoked || recovery.is_some();
+        if changed {
+            let is_met = |name| {
+                around.mesh.peer(name).is_some()
+                    || around.mesh.remembered(name).is_some()
+                    || around.owners.contains(&name)
+            };
+            let revocation = roster.revocation(key, around.policies.signed_by(key), is_met);
+            self.add(&[recovery.unwrap_or(&ours.key).sign(Purpose::Roster, &revocation)]);
         }
-        revoked.changed = true;
-        for one in &ours.invitations {
-            let id = one.id;
+        let proof = self.roster().and_then(|roster| roster.proof_of_revocation(key));
+        let has_admitted = |one: &&Invitation| {
             let is_valid = one.check(around.now, roster).is_ok();
-            if is_valid && roster.admitted_with(id).any(|(admitted, _)| *admitted == key) {
-                revoked.ended_invitations.push(id.to_string());
-            }
+            is_valid && roster.admitted_with(one.id).any(|(admitted, _)| *admitted == key)
+        };
+        let ended = ours.invitations.iter().filter(has_admitted);
+        Ok(Revoked {
+            nickname: host.nickname.clone(),
+            key: key.to_string(),
+            changed,
+            ended_invitations: ended.map(|one| one.id.to_string()).collect(),
+            unconfirmed: unreachable(around, roster, Some(host.name)),
+            record: proof.ok_or(FULL)?.encode(),
         }
-        revoked.unreachable = unreachable(around, roster, Some(host.name));
-        Ok(revoked.into())
+        .into())
+    }
+
+    fn apply(&mut self, text: &str) -> Result<Reply, String> {
+        self.credentials().ok_or(NO_KEYS)?;
+        let proof = Proof::decode(text).map_err(|error| error.to_string())?;
+        let changed = self.add(&proof.lines);
+        let Some(roster) = self.roster().filter(|roster| roster.enforces(proof.digest)) else {
+            return Err(
+                "the revocation does not count here: it is of another cluster, or its signer is no admin. \
+                        Revoke the host with --recovery-key-file, and apply that revocation"
+                    .to_owned(),
+            );
+        };
+        let host = roster.hosts().get(&proof.key);
+        let nickname = host.map_or_else(|| format!("{:.16}", proof.key), |host| host.nickname.clone());
+        Ok(AppliedRevocation { nickname, changed }.into())
     }
 
     fn lock(&mut self, around: &Surroundings<'_>, ours: &Credentials, force: bool) -> Result<Reply, String> {
@@ -305,5 +333,49 @@ pub(super) fn report_name(mesh: &Mesh, name: PeerName) -> String {
     match mesh.peer(name).map(|peer| &peer.nickname).or_else(remembered) {
         Some(nickname) if !nickname.is_empty() => nickname.clone(),
         _ => name.to_string(),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use weave_membership::roster::{Applicant, Hex};
+    use weave_mesh::core::Config;
+    use weave_types::Now;
+
+    use super::*;
+
+    #[test]
+    fn a_name_that_another_host_has_copied_means_no_host() {
+        let [recovery, victim, attacker] = [1, 2, 3].map(|seed| SecretKey::from(Hex([seed; 32])));
+        let [victim_name, name] = [2, 3].map(|number| PeerName::from_u64(number).unwrap());
+        let find_beside = |joined_as: &str, announced: &str, text: &str| {
+            let host = |name, nickname: &str| Applicant {
+                name,
+                nickname: nickname.to_owned(),
+            };
+            let roster = Roster::create(&recovery, (victim.public(), host(victim_name, "db"))).unwrap();
+            let admission = Statement::admit_member(attacker.public(), host(name, joined_as));
+            let line = recovery.sign(Purpose::Roster, &admission);
+            let config = Config {
+                name,
+                nickname: announced.to_owned(),
+                uid: 1,
+                short_id: Default::default(),
+                port: 6783,
+                conn_limit: 0,
+                discovery: true,
+                seed: 1,
+            };
+            let roster = roster.with([line.as_str()].into_iter()).unwrap();
+            find(&roster, &Mesh::new(config, Now::ZERO), text).ok()
+        };
+        let whole_key = victim.public().to_string();
+        for copied in ["db", &victim_name.to_string(), &whole_key[..16]] {
+            assert_eq!(find_beside("web", "web", copied), Some(victim.public()));
+            assert_eq!(find_beside(copied, "web", copied), None);
+            assert_eq!(find_beside("web", copied, copied), None);
+        }
+        assert_eq!(find_beside("web", &whole_key, &whole_key), Some(victim.public()));
     }
 }

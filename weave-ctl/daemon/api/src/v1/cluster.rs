@@ -1,18 +1,27 @@
 //! Routes that the node answers alone: host keys, the password, and the address ring.
 
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
 use weave_api_types::v1::addresses::{AdoptRing, AdoptedRing, OwnedAddress};
 use weave_api_types::v1::cluster::{
-    ChangePassword, FinishPassword, InitCluster, Invitation, InvitationList, ListInvitations, LockCluster,
-    Locked, PasswordFinished, PasswordProgress, Recover, Recovered, RevokeHost, Revoked, Secret,
-    WithdrawInvitation,
+    AppliedRevocation, ApplyRevocation, ChangePassword, FinishPassword, InitCluster, Invitation,
+    InvitationList, ListInvitations, LockCluster, Locked, PasswordFinished, PasswordProgress, Recover,
+    Recovered, RevokeHost, Revoked, Secret, WithdrawInvitation,
 };
 use weave_api_types::v1::{Done, Error};
 use weave_membership::roster::{Hex, SecretKey};
 use weave_mesh::crypto::Password;
+use weave_node::RequestError;
 use weave_node_handle::NodeHandle;
 use weave_types::address::Cidr;
 
 use super::{Routes, invalid};
+
+/// Time for which a revocation waits for confirmations. Hosts that have lost their relay need some to connect directly.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shortest and longest interval at which the hosts are asked.
+const ASK_INTERVAL: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 pub(crate) fn routes() -> Routes<NodeHandle> {
     Routes::new()
@@ -20,6 +29,7 @@ pub(crate) fn routes() -> Routes<NodeHandle> {
         .with(lock)
         .with(recover)
         .with(revoke)
+        .with(apply_revocation)
         .with(invite)
         .with(invitations)
         .with(withdraw)
@@ -50,7 +60,24 @@ async fn recover(node: NodeHandle, request: Recover) -> Result<Recovered, Error>
 
 async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error> {
     let key = request.recovery_key.as_ref().map(recovery_key).transpose()?;
-    Ok(node.revoke(request.host, key).await?)
+    let mut revoked = node.revoke(request.host, key).await?;
+    let key = revoked.key.parse().map_err(RequestError::internal)?;
+    // Hosts that were unreachable before are not waited for.
+    let absent = std::mem::take(&mut revoked.unconfirmed);
+    let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
+    let mut interval = ASK_INTERVAL.0;
+    loop {
+        revoked.unconfirmed = node.unconfirmed(key).await?;
+        if revoked.unconfirmed.iter().all(|host| absent.contains(host)) || Instant::now() >= deadline {
+            return Ok(revoked);
+        }
+        sleep(interval).await;
+        interval = ASK_INTERVAL.1.min(2 * interval);
+    }
+}
+
+async fn apply_revocation(node: NodeHandle, request: ApplyRevocation) -> Result<AppliedRevocation, Error> {
+    Ok(node.apply_revocation(request.record).await?)
 }
 
 async fn invite(node: NodeHandle, request: Invitation) -> Result<Done, Error> {

@@ -79,19 +79,15 @@ impl fmt::Display for Locked {
             f,
             "The cluster is locked: only hosts with a key can connect, and only admins can change policies."
         )?;
-        write_unreachable(f, &self.unreachable, "the password")
+        if self.unreachable.is_empty() {
+            return Ok(());
+        }
+        let names = self.unreachable.join(", ");
+        writeln!(
+            f,
+            "These hosts are unreachable, and accept the password until they connect to an up-to-date host: {names}"
+        )
     }
-}
-
-fn write_unreachable(f: &mut fmt::Formatter<'_>, hosts: &[String], what: &str) -> fmt::Result {
-    if hosts.is_empty() {
-        return Ok(());
-    }
-    let names = hosts.join(", ");
-    writeln!(
-        f,
-        "These hosts are unreachable, and accept {what} until they connect to an up-to-date host: {names}"
-    )
 }
 
 /// Makes this host an admin.
@@ -118,7 +114,7 @@ impl fmt::Display for Recovered {
     }
 }
 
-/// Excludes a host from the cluster permanently.
+/// Excludes a host from the cluster permanently, and waits up to 10 s for the other hosts to confirm that.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RevokeHost {
@@ -139,23 +135,72 @@ pub struct Revoked {
     pub changed: bool,
     /// IDs of the invitations with which the host joined, and which now admit no more hosts.
     pub ended_invitations: Vec<String>,
-    /// Nicknames of the hosts that cannot hear of the change now.
-    pub unreachable: Vec<String>,
+    /// Nicknames of the members that have not confirmed the revocation with their signature.
+    pub unconfirmed: Vec<String>,
+    /// The signed revocation, which can be applied on those hosts. It is no secret.
+    pub record: String,
 }
 
 impl fmt::Display for Revoked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if !self.changed {
-            return writeln!(f, "{} is revoked already.", self.nickname);
+        let Self {
+            nickname,
+            key,
+            record,
+            ..
+        } = self;
+        if self.changed {
+            writeln!(f, "{nickname} is revoked, with its key {key:.16}.")?;
+        } else {
+            writeln!(f, "{nickname} is revoked already.")?;
         }
-        writeln!(f, "{} is revoked, with its key {:.16}.", self.nickname, self.key)?;
         for id in &self.ended_invitations {
             writeln!(
                 f,
                 "The token {id:.8}, which it joined with, admits no more hosts."
             )?;
         }
-        write_unreachable(f, &self.unreachable, "it")
+        if self.unconfirmed.is_empty() {
+            return writeln!(f, "All remaining hosts have confirmed it.");
+        }
+        let names = self.unconfirmed.join(", ");
+        writeln!(
+            f,
+            "These hosts have not confirmed it, and may still trust {nickname}: {names}"
+        )?;
+        writeln!(
+            f,
+            "They learn of it when they connect to a host that knows. To tell one now, run there:"
+        )?;
+        writeln!(f, "  weave revoke --apply {record}")
+    }
+}
+
+/// Makes this host enforce a revocation that has not reached it, and pass it on.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ApplyRevocation {
+    /// The `record` in the response to the revocation.
+    pub record: String,
+}
+operation!(
+    ApplyRevocation => AppliedRevocation,
+    Route::post("/v1/hosts/apply-revocation", Access::Operator).with_body_limit(4 << 20)
+);
+
+/// Host whose revocation is in force here.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct AppliedRevocation {
+    /// Its nickname, or the beginning of its key if this host has never heard of it.
+    pub nickname: String,
+    /// False if this host had the revocation already.
+    pub changed: bool,
+}
+
+impl fmt::Display for AppliedRevocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let when = if self.changed { "now" } else { "already" };
+        writeln!(f, "{} is revoked here {when}.", self.nickname)
     }
 }
 

@@ -1,0 +1,101 @@
+//! Signed confirmations that other hosts enforce a revocation (wire.md 13.8).
+//!
+//! # Invariants
+//! - A host confirms only a revocation that is in force there, and on its disk.
+//! - A confirmation counts for the key that has signed it, whichever host has delivered it.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use serde::{Deserialize, Serialize};
+use weave_membership::roster::{Digest, PublicKey, Purpose};
+use weave_mesh::channel::ChannelContext;
+
+use super::Trust;
+
+/// Number of revocations whose confirmations are kept.
+const MAX_REVOCATIONS: usize = 16;
+
+/// Message about the revocation with this digest. The sender signs it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", tag = "kind")]
+pub(super) enum Message {
+    Ask { revocation: Digest },
+    Confirm { revocation: Digest },
+}
+
+/// The revocations about which this host has asked last, oldest first, each with the keys that have confirmed it.
+#[derive(Default)]
+pub(super) struct Confirmations(VecDeque<(Digest, BTreeSet<PublicKey>)>);
+
+impl Confirmations {
+    fn of(&mut self, revocation: Digest) -> Option<&mut BTreeSet<PublicKey>> {
+        let found = self.0.iter_mut().find(|(digest, _)| *digest == revocation);
+        found.map(|(_, keys)| keys)
+    }
+
+    /// Returns the keys that have confirmed a revocation, and accepts further confirmations of it from now on.
+    fn collect(&mut self, revocation: Digest) -> BTreeSet<PublicKey> {
+        if let Some(keys) = self.of(revocation) {
+            return keys.clone();
+        }
+        if self.0.len() == MAX_REVOCATIONS {
+            self.0.pop_front();
+        }
+        self.0.push_back((revocation, BTreeSet::new()));
+        BTreeSet::new()
+    }
+}
+
+impl Trust {
+    /// Asks the other members that have not confirmed the revocation of a key. Returns their nicknames; `None` if the key is
+    /// not revoked.
+    pub(crate) fn ask_for_confirmations(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        key: PublicKey,
+    ) -> Option<Vec<String>> {
+        let ours = self.credentials()?.clone();
+        let revocation = ours.roster.proof_of_revocation(key)?.digest;
+        let confirmed = self.confirmations.collect(revocation);
+        let question = ours.key.sign(Purpose::Confirmation, &Message::Ask { revocation });
+        let mut unconfirmed = Vec::new();
+        for (key, host) in ours.roster.hosts() {
+            if host.is_member() && *key != ours.key.public() && !confirmed.contains(key) {
+                // A host without a route is asked again with the next call.
+                let _ = out.unicast(host.name, question.clone().into());
+                unconfirmed.push(host.nickname.clone());
+            }
+        }
+        unconfirmed.sort();
+        Some(unconfirmed)
+    }
+
+    pub(super) fn on_confirmation_message(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        signer: PublicKey,
+        message: Message,
+    ) {
+        let Some(ours) = self.credentials().cloned() else {
+            return;
+        };
+        let Some(sender) = ours.roster.member(signer) else {
+            return;
+        };
+        match message {
+            Message::Ask { revocation } => {
+                if self.is_on_disk && ours.roster.enforces(revocation) {
+                    let answer = ours
+                        .key
+                        .sign(Purpose::Confirmation, &Message::Confirm { revocation });
+                    let _ = out.unicast(sender.name, answer.into());
+                }
+            }
+            Message::Confirm { revocation } => {
+                if let Some(keys) = self.confirmations.of(revocation) {
+                    keys.insert(signer);
+                }
+            }
+        }
+    }
+}
