@@ -722,7 +722,14 @@ fn an_ephemeral_host_is_cut_off_without_its_daemon_and_joins_again() {
         join(guest, admin, &["--ephemeral", "--absence", "30s"])?;
         let (_server, remote) = admin.attached("server")?;
         let (client, _) = guest.attached("client")?;
-        let (_neighbour, local) = guest.attached("neighbour")?;
+        let (neighbour, local) = guest.attached("neighbour")?;
+        guest
+            .weave(&["dns-add", &neighbour.id(), "-h", "next.weave.local"])?
+            .ok()?;
+        guest
+            .weave(&["dns-add", &client.id(), "-h", "client.weave.local"])?
+            .ok()?;
+        let exposed = guest.weave(&["expose"])?.ok()?.trim().to_owned();
         client.wait_ping(remote)?;
         client.wait_ping(local)?;
         let alone = format!("{}:admin", admin.name());
@@ -735,9 +742,32 @@ fn an_ephemeral_host_is_cut_off_without_its_daemon_and_joins_again() {
         })?;
         client.no_ping(local)?;
 
+        // Two of its addresses go to containers of the admin.
+        let strangers = [admin.container("first")?, admin.container("second")?];
+        admin.attach(&strangers[0], &[&format!("{local}/13")])?;
+        admin.attach(&strangers[1], &[&format!("{exposed}/13")])?;
         guest.weave(&["launch", "--resume", "--no-restart"])?.ok()?;
         wait_roles(admin, &both)?;
         client.wait_ping(remote)?;
+        let names = "echo names: $(weave-ctl status dns | cut -d' ' -f1 | grep -x -e client -e next).";
+        wait_output(admin, names, &["names: client."])?;
+        wait_output(
+            guest,
+            "weave-ctl doctor",
+            &[&format!("is disconnected: its address {local}")],
+        )?;
+        wait_output(admin, "weave-ctl ls", &["disconnected"])?;
+        let has_exposed = format!("echo $(ip -o address show dev weave | grep -c ' {exposed}/') addresses");
+        wait_output(guest, &has_exposed, &["0 addresses"])?;
+        ensure!(!admin.weave(&["doctor"])?.stdout.contains("in use twice"));
+
+        // Once they are free, the guest uses them again.
+        for stranger in &strangers {
+            admin.weave(&["detach", &stranger.id()])?.ok()?;
+        }
+        client.wait_ping(local)?;
+        wait_output(admin, names, &["names: client next."])?;
+        wait_output(guest, &has_exposed, &["1 addresses"])?;
 
         guest.weave(&["stop"])?.ok()?;
         client.no_ping(local)?;

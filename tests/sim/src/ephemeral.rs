@@ -40,6 +40,12 @@ impl World<Daemon> {
     /// Launches the permanent hosts, each with a container, and issues a token for ephemeral ones.
     #[must_use]
     pub fn with_ephemeral_token(seed: u64, ephemeral: usize) -> Self {
+        Self::with_ephemeral_token_and_limit(seed, ephemeral, 32)
+    }
+
+    /// Like [`Self::with_ephemeral_token`], with this `--full-mesh-limit` on all hosts.
+    #[must_use]
+    pub fn with_ephemeral_token_and_limit(seed: u64, ephemeral: usize, full_mesh_limit: usize) -> Self {
         let settings = Settings {
             seed,
             peers: PERMANENT + ephemeral,
@@ -53,6 +59,7 @@ impl World<Daemon> {
             has_password: false,
             has_fast_path: true,
         });
+        world.full_mesh_limit = full_mesh_limit;
         for host in &mut world.nodes {
             host.default_subnet = "10.32.0.0/13".parse().unwrap();
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weave_node::TrustRequest;
 use weave_sim::ephemeral::{ABSENCE, PERMANENT, churn};
-use weave_sim::{ClientRequest, Daemon, Stall, World, name};
+use weave_sim::{ClientRequest, Daemon, Stall, World, name, node_of};
 use weave_types::address::Address;
 
 const GUEST: usize = PERMANENT;
@@ -129,4 +129,52 @@ fn a_revoked_host_loses_its_addresses_and_burns_the_token() {
             .check(world.unix_time(0), &admin.roster)
             .is_err()
     );
+}
+
+#[test]
+fn a_frozen_host_on_the_route_to_the_lessor_ends_no_lease() {
+    const GUESTS: usize = 16;
+    let mut world = World::with_ephemeral_token_and_limit(5, GUESTS, 4);
+    let guests = GUEST..GUEST + GUESTS;
+    for guest in guests.clone() {
+        world.join_ephemeral(guest);
+    }
+    let addresses = Vec::from_iter(guests.map(|guest| (guest, world.start_container(guest, "job"))));
+    world.run(60);
+    let relay_of = |(guest, _): &(usize, Address)| {
+        let next_hop = world.nodes[*guest].node().mesh().unicast_next_hop(name(0));
+        next_hop.map(node_of).filter(|relay| *relay != 0)
+    };
+    let relay = addresses.iter().find_map(relay_of).unwrap();
+    world.stall(relay, Stall::Paused);
+    for _ in 0..2 * ABSENCE {
+        world.run(1);
+        for (guest, address) in addresses.iter().filter(|(guest, _)| *guest != relay) {
+            assert!(world.may_use(*guest, *address), "host {guest} has lost its lease");
+        }
+    }
+}
+
+#[test]
+fn a_removed_host_that_boots_with_its_old_ring_allocates_nothing_from_it() {
+    for seed in 0..4 {
+        let mut world = World::with_ephemeral_token(seed, 2);
+        world.join_ephemeral(GUEST);
+        let address = world.start_container(GUEST, "job");
+        world.send_request(GUEST, ClientRequest::Release("job".to_owned()));
+        world.run(3);
+        world.power_off(GUEST);
+        wait_takeover(&mut world, address);
+        world.join_ephemeral(GUEST + 1);
+        world.send_request(GUEST + 1, ClientRequest::Claim("successor".to_owned(), address));
+        world.run(5);
+        // The host stops waiting for its neighbours' rings before it meets one.
+        world.partition(|node| usize::from(node == GUEST));
+        world.join_ephemeral(GUEST);
+        world.send_request(GUEST, ClientRequest::Allocate("next".to_owned()));
+        world.run(10);
+        world.partition(|_| 0);
+        // The ledger fails if the address is the successor's.
+        world.run_until("an address", 60, |world| world.ledger.all_answered());
+    }
 }

@@ -335,3 +335,25 @@ fn two_hundred_networks_have_addresses_on_every_host() {
     }
     cluster.succeed();
 }
+
+#[test]
+fn one_host_after_the_other_gets_every_address_of_a_small_network() {
+    for (seed, subnet) in (0..).zip(["10.44.0.0/28", "10.44.0.16/28", "10.47.255.240/28"]) {
+        let mut cluster = Cluster::new(seed, 4, RANGE);
+        cluster.create(0, "tiny", Some(subnet));
+        cluster.succeed();
+        cluster.0.run(10);
+        let subnet = subnet.parse().unwrap();
+        for node in [2, 1, 3] {
+            for number in 0..14 {
+                let request = ClientRequest::AllocateIn(format!("c{number}"), subnet);
+                cluster.0.send_request(node, request);
+                cluster.succeed();
+            }
+            for number in 0..14 {
+                cluster.detach(node, &format!("c{number}"));
+            }
+            cluster.succeed();
+        }
+    }
+}

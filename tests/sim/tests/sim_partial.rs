@@ -1,7 +1,7 @@
 //! Partial mesh of whole control planes: few neighbours, pruning, needed connections, and failures.
 
 use weave_mesh::neighbours::{MAX_NEIGHBOURS, MIN_NEIGHBOURS};
-use weave_sim::{Daemon, Nat, Process, Scale, World, name};
+use weave_sim::{Daemon, Nat, Process, Scale, Stall, World, name};
 
 const LIMIT: usize = 12;
 
@@ -205,4 +205,13 @@ fn a_host_that_loses_all_its_neighbours_finds_others() {
     world.run_until("one cluster", 20, World::knows_all_hosts);
     assert!(world.nodes[39].mesh().peer(name(0)).is_none());
     assert!(world.spread_name(39, "back").as_secs() < 2);
+}
+
+#[test]
+fn no_route_leads_through_a_frozen_host_long_before_tcp_gives_up() {
+    let mut world = sparse_cluster(3, 18);
+    world.stall(5, Stall::Paused);
+    world.run(42);
+    let routed = Vec::from_iter(world.nodes[0].mesh().unicast_routes().map(|(peer, _)| peer));
+    assert!(routed.len() == 17 && !routed.contains(&name(5)), "{routed:?}");
 }

@@ -583,10 +583,12 @@ fn ipam(ipam: &Ipam, ours: &str, layout: Layout) -> String {
         let owner = owner(&lost.peer, &lost.nickname);
         let address = &lost.address;
         let ident = &lost.ident;
-        let _ = writeln!(
-            out,
-            "{owner:<widest$} has {address}, which {ident} here uses as well - detach and attach {ident}"
-        );
+        let consequence = if lost.is_disconnected {
+            "so its holder here is disconnected - see 'weave doctor'".to_owned()
+        } else {
+            format!("which {ident} here uses as well - detach and attach {ident}")
+        };
+        let _ = writeln!(out, "{owner:<widest$} has {address}, {consequence}");
     }
     out
 }

@@ -1,6 +1,8 @@
 //! `weave hosts`: each host of the cluster, and how this one reaches it.
 
 use serde_json::json;
+use weave_api_types::hosts::Lease;
+use weave_client::output::progress;
 use weave_client::within;
 use weave_doctor::Severity;
 use weave_inspect::hosts::{self, Path, Row};
@@ -58,6 +60,26 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     };
     args.format.print(&json!({"hosts": rows}), &table.concat());
     let cluster = report.cluster.unwrap_or_default();
+    match &cluster.lease {
+        Some(Lease {
+            lessor,
+            seconds_left: 0,
+            ..
+        }) => {
+            note(&format!(
+                "WARNING: this host has no lease from {lessor}, so its containers are disconnected."
+            ));
+        }
+        Some(Lease {
+            lessor, seconds_left, ..
+        }) => {
+            let left = units::duration(*seconds_left);
+            progress(&format!(
+                "This host's lease from {lessor} lasts {left} without a renewal."
+            ));
+        }
+        None => {}
+    }
     for warning in &cluster.warnings {
         note(&format!("WARNING: {warning}"));
     }

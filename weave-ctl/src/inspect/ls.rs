@@ -52,7 +52,7 @@ fn rows(container: &Container) -> Vec<(Severity, [String; 6])> {
     let severity = match state {
         ContainerState::Running | ContainerState::Stopped => Severity::Note,
         ContainerState::Paused | ContainerState::Unknown => Severity::Warning,
-        ContainerState::Unhealthy => Severity::Problem,
+        ContainerState::Unhealthy | ContainerState::Disconnected => Severity::Problem,
     };
     let mut addresses = container.networks.iter().flat_map(|network| {
         network

@@ -290,6 +290,7 @@ impl Allocator {
         self.take_over_expired(out);
         self.join_entries(out);
         self.blocks.awaited.clear();
+        self.blocks.refused.clear();
         self.finish_adoptions(Some(out.now()));
         self.retry_pending(out);
         self.on_deadline(out);
@@ -305,6 +306,7 @@ impl Allocator {
     pub(super) fn ring_updated(&mut self, out: &mut dyn ChannelContext) {
         // The vote ends because a ring exists.
         self.bootstrap = Bootstrap::default();
+        self.blocks.refused.clear();
         if self.lifecycle.departed {
             self.hand_over(out);
         }

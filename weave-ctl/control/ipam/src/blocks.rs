@@ -49,6 +49,8 @@ pub(super) struct Blocks {
     asked: BTreeMap<(PeerName, Cidr), (Now, Duration)>,
     /// Time of the unanswered request for waiting allocations, by subnet.
     pub(crate) awaited: BTreeMap<Cidr, Now>,
+    /// Donors that have refused such a request since the last tick or change of the ring, with the subnet.
+    pub(crate) refused: BTreeSet<(PeerName, Cidr)>,
     next_return: Option<Now>,
 }
 
@@ -85,13 +87,26 @@ impl Allocator {
             return;
         }
         let count = self.block_size(subnet);
-        let donors = self.ring.peers_with_space(subnet.range(), &mut self.rng);
+        let donors = self.ring.peers_with_space(subnet.host_range(), &mut self.rng);
         // Free counts are estimates, so after a tick all donors have their chance.
         let lessor = self.lessor().filter(|_| self.pending.allocates_since.is_none());
         let lessor = lessor.filter(|lessor| self.donor(out, subnet, count) == Some(*lessor));
-        let mut donors = lessor.into_iter().chain(donors);
+        let donors = lessor.into_iter().chain(donors);
+        let mut donors = donors.filter(|donor| !self.blocks.refused.contains(&(*donor, subnet)));
         if donors.any(|donor| self.request_block(out, donor, subnet, count)) {
             self.blocks.awaited.insert(subnet, now);
+        }
+    }
+
+    /// Asks the next donor if this one has refused space for allocations that wait.
+    pub(super) fn on_block_refused(&mut self, out: &mut dyn ChannelContext, donor: PeerName, range: Range) {
+        let awaited = self
+            .blocks
+            .awaited
+            .extract_if(.., |subnet, _| subnet.range() == range);
+        for (subnet, _) in Vec::from_iter(awaited) {
+            self.blocks.refused.insert((donor, subnet));
+            self.request_space(out, subnet);
         }
     }
 

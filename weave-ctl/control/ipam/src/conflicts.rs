@@ -208,6 +208,7 @@ impl Allocator {
             peer: lost.owner.to_string(),
             nickname: self.peers.nickname(lost.owner),
             their_ident: String::new(),
+            is_disconnected: self.is_disconnected(lost.cidr.addr),
             since_seconds: now.saturating_sub(lost.since).as_secs(),
         });
         lost.chain(self.report_duplicates(now)).collect()

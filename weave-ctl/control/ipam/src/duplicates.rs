@@ -81,6 +81,7 @@ impl Allocator {
     pub(super) fn send_addresses(&mut self, now: Now) {
         self.conflicts.duplicates.announced_at = Some(now);
         let mut all = self.addresses_in_range();
+        all.retain(|(_, cidr)| !self.is_disconnected(cidr.addr));
         if self.ring.is_empty() {
             let claims = self.pending.claims.iter();
             all.extend(claims.map(|claim| (claim.id.clone(), claim.cidr)));
@@ -106,7 +107,7 @@ impl Allocator {
                 duplicates.reserved.insert(addr);
                 duplicates.reserved_at = now;
             }
-            if peer == self.config.name {
+            if peer == self.config.name || self.is_disconnected(addr) {
                 continue;
             }
             let Some(ours) = self.owned.owner(addr) else {
@@ -149,6 +150,7 @@ impl Allocator {
                 peer: duplicate.peer.to_string(),
                 nickname: self.peers.nickname(duplicate.peer),
                 their_ident: duplicate.id.clone(),
+                is_disconnected: false,
                 since_seconds: now.saturating_sub(duplicate.since).as_secs(),
             })
         })

@@ -271,7 +271,10 @@ impl Channel for Allocator {
             Ok(Unicast::RingUpdate(state)) => {
                 self.on_state(out, Some(from), state);
             }
-            Ok(Unicast::SpaceDenied(range)) => self.on_space_denied(out.now(), from, range),
+            Ok(Unicast::SpaceDenied(range)) => {
+                self.on_space_denied(out.now(), from, range);
+                self.on_block_refused(out, from, range);
+            }
             Err(error) => self.skip(out, &format!("unicast of {from}: {error}")),
         }
         self.finish();

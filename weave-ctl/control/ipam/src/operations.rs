@@ -434,7 +434,6 @@ impl Allocator {
     /// Fails the claims for `range` after a refusal by the peer `from`. Only a refusal for exactly the
     /// claimed address, by its owner, is final.
     pub(super) fn on_space_denied(&mut self, now: Now, from: PeerName, range: Range) {
-        self.blocks.awaited.retain(|subnet, _| subnet.range() != range);
         if range.size() == 1 && self.ring.owner(range.start) == Some(from) {
             self.on_recovery_refused(now, from, range.start);
         }

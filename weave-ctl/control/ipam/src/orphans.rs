@@ -87,11 +87,21 @@ impl Allocator {
         self.orphans().into_iter().filter_map(refused).collect()
     }
 
-    /// Returns whether the host itself has an address that belongs to another peer now.
+    /// Returns whether this host is ephemeral, and keeps the user of one of its addresses disconnected.
+    pub(super) fn is_disconnected(&self, addr: Address) -> bool {
+        self.is_paused() || self.is_ephemeral() && self.is_orphan(addr)
+    }
+
+    /// Returns the addresses that containers of this host have, but at which other hosts would reach nothing or a stranger.
     #[must_use]
-    pub fn exposes_orphan(&self) -> bool {
-        let mut exposed = self.owned.addresses_of(EXPOSE).iter();
-        exposed.any(|cidr| self.is_orphan(cidr.addr))
+    pub fn unusable_addresses(&self) -> BTreeSet<Address> {
+        let lost = self.orphans.lost.keys().copied();
+        let mut unusable = BTreeSet::from_iter(lost.filter(|addr| self.owned.owner(*addr).is_none()));
+        if self.is_paused() || self.orphans.exist {
+            let owned = self.owned.addresses().map(|(_, cidr)| cidr.addr);
+            unusable.extend(owned.filter(|addr| self.is_disconnected(*addr)));
+        }
+        unusable
     }
 
     /// Requests orphaned addresses from their new owners.

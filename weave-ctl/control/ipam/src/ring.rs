@@ -244,7 +244,7 @@ impl Ring {
     }
 
     /// Returns the other peers with free space in `range`, in random order weighted by the amount of free
-    /// space.
+    /// space. An entry's count also covers its addresses outside `range`, so it is an upper bound.
     pub(crate) fn peers_with_space(&self, range: Range, rng: &mut impl Rng) -> Vec<PeerName> {
         let mut free: BTreeMap<PeerName, u64> = BTreeMap::new();
         for (index, entry) in self.entries.iter().enumerate() {
@@ -256,7 +256,9 @@ impl Ring {
             if ends_before || entry.free == 0 || entry.peer == self.peer {
                 continue;
             }
-            *free.entry(entry.peer).or_default() += u64::from(entry.free);
+            let end = next.map_or(range.end, |next| next.token.min(range.end));
+            let within = end.saturating_sub(entry.token.max(range.start));
+            *free.entry(entry.peer).or_default() += u64::from(entry.free.min(within));
         }
         #[expect(clippy::cast_precision_loss, reason = "a random order needs no precision")]
         let weigh = |(peer, total): (PeerName, u64)| (total as f64 * rng.random::<f64>(), peer);

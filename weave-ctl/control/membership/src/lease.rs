@@ -17,6 +17,8 @@ use crate::roster::PublicKey;
 pub const MIN_ABSENCE: Duration = Duration::from_secs(30);
 /// Interval between requests while none is answered.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which a request counts as lost.
+const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 /// Longest interval between renewals.
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -35,8 +37,13 @@ pub struct Asked {
 pub enum Message {
     /// Asks for a lease.
     Renew { asked: Asked },
-    /// Grants it. `ticket` is valid until the next grant; `space` is a hash of the addresses that the host owns.
-    Grant { asked: Asked, ticket: u64, space: u64 },
+    /// Grants it. `ticket` is valid until the next grant; `space` is a hash of the addresses that the host owns;
+    /// `None` if the lessor allocates no addresses.
+    Grant {
+        asked: Asked,
+        ticket: u64,
+        space: Option<u64>,
+    },
     /// The host has stopped using its addresses. The ticket keeps others from repeating this message later.
     Leave { ticket: u64 },
     /// Confirms that the host is about to be removed.
@@ -49,6 +56,8 @@ pub struct Lessee {
     run: u64,
     until: Duration,
     next_request: Duration,
+    /// Time of the first request since the last grant.
+    unanswered_since: Option<Duration>,
     is_leaving: bool,
 }
 
@@ -88,7 +97,15 @@ impl Lessee {
         };
         if self.next_request <= now && send(Message::Renew { asked }) {
             self.next_request = now + RETRY_INTERVAL;
+            self.unanswered_since.get_or_insert(now);
         }
+    }
+
+    /// Returns whether a request, or its grant, was lost on the way.
+    #[must_use]
+    pub fn is_overdue(&self, now: Duration) -> bool {
+        self.unanswered_since
+            .is_some_and(|since| since + OVERDUE_AFTER <= now)
     }
 
     /// Handles a grant, and returns the answer. `agrees`: whether both hosts have the same idea of this one's addresses.
@@ -102,6 +119,7 @@ impl Lessee {
         if asked.run != self.run || asked.at > now {
             return None;
         }
+        self.unanswered_since = None;
         if self.is_leaving {
             return Some(Message::Leave { ticket });
         }
@@ -125,7 +143,7 @@ impl Lessor {
         now: Now,
         host: PublicKey,
         message: Message,
-        (ticket, space): (u64, u64),
+        (ticket, space): (u64, Option<u64>),
     ) -> Option<Message> {
         match message {
             Message::Renew { asked } => {
@@ -177,7 +195,7 @@ mod tests {
     fn grant(lessee: &mut Lessee, lessor: &mut Lessor, now: u64, ticket: u64) -> (Asked, u64) {
         let mut answer = None;
         lessee.renew(at(now), |request| {
-            answer = lessor.on_message(at(now), HOST, request, (ticket, 0));
+            answer = lessor.on_message(at(now), HOST, request, (ticket, None));
             true
         });
         match answer {
@@ -211,14 +229,14 @@ mod tests {
         let leave = lessee.on_grant(at(10), old, ABSENCE, true).unwrap();
         assert_eq!(lessee.until(), at(0));
         assert_eq!(
-            lessor.on_message(at(10), HOST, leave, (0, 0)),
+            lessor.on_message(at(10), HOST, leave, (0, None)),
             Some(Message::Left)
         );
         let next = &mut Lessee::new(2);
         next.on_grant(at(11), old, ABSENCE, true);
         assert_eq!(next.until(), at(0));
         grant(next, lessor, 12, 6);
-        assert_eq!(lessor.on_message(at(13), HOST, leave, (0, 0)), None);
+        assert_eq!(lessor.on_message(at(13), HOST, leave, (0, None)), None);
         assert!(!is_expired(lessor, 14));
     }
 }

@@ -132,6 +132,13 @@ struct Pending {
     until: Now,
 }
 
+/// Names of this host that are registered, but not published because their addresses lead elsewhere.
+#[derive(Debug, Default)]
+struct Withheld {
+    addresses: BTreeSet<IpAddr>,
+    ids: Ids,
+}
+
 /// Table of DNS entries; see the module documentation.
 #[derive(Debug)]
 pub struct Names {
@@ -155,6 +162,7 @@ pub struct Names {
     changed_answers: ChangedAnswers,
     /// Entries of this host that were registered or deleted since [`Names::take_changes`].
     local_changes: Ids,
+    withheld: Withheld,
     /// Time of the latest tick, merge or deletion; the age of tombstones is measured against it.
     latest: Now,
     /// Time of the next removal of expired tombstones; `None` if there is no tombstone.
@@ -192,6 +200,7 @@ impl Names {
             changed: BTreeSet::new(),
             changed_answers: ChangedAnswers::default(),
             local_changes: Ids::new(),
+            withheld: Withheld::default(),
             latest: Now::ZERO,
             next_sweep: None,
             next_make_room: Now::ZERO,
@@ -259,7 +268,8 @@ impl Names {
     /// live.
     pub fn take_changes(&mut self) -> Vec<(Arc<Id>, bool)> {
         let ours = std::mem::take(&mut self.local_changes).into_iter();
-        ours.map(|id| (Arc::clone(&id), self.is_live(&id))).collect()
+        let is_registered = |id: &Id| self.is_live(id) || self.withheld.ids.contains(id);
+        ours.map(|id| (Arc::clone(&id), is_registered(&id))).collect()
     }
 
     /// Marks the names of these peers as changed, because the peers have become reachable or unreachable.
@@ -368,6 +378,9 @@ impl Names {
     ) -> Result<(), NameError> {
         let id = Id::new(container, self.local_peer, addr, hostname);
         let id = id.ok_or_else(|| NameError::Invalid(hostname.to_owned()))?;
+        if self.withheld.addresses.contains(&addr) && !is_internal(&id) {
+            return self.insert_withheld(Arc::new(id));
+        }
         let (id, state) = match self.stored(&id) {
             Some((_, stored)) if stored.state.is_live() => return Ok(()),
             Some((id, stored)) => {
@@ -385,6 +398,34 @@ impl Names {
         Ok(())
     }
 
+    fn insert_withheld(&mut self, id: Arc<Id>) -> Result<(), NameError> {
+        if self.withheld.ids.len() >= MAX_PER_ORIGIN {
+            return Err(NameError::TooMany(MAX_PER_ORIGIN));
+        }
+        self.local_changes.insert(Arc::clone(&id));
+        self.withheld.ids.insert(id);
+        Ok(())
+    }
+
+    /// Takes this host's names for these addresses out of the cluster, and publishes those that earlier calls have withheld
+    /// for other addresses. Withheld names stay registered: they are saved, and can be removed.
+    pub fn withhold(&mut self, out: &mut dyn ChannelContext, addresses: BTreeSet<IpAddr>) {
+        if addresses == self.withheld.addresses {
+            return;
+        }
+        let is_affected = |id: &Id| !is_internal(id) && addresses.contains(&id.ip());
+        let affected = Ids::from_iter(self.own().filter(|id| is_affected(id)).cloned());
+        self.delete_any_where(out, is_affected);
+        self.withheld.ids.extend(affected);
+        let released = Vec::from_iter(self.withheld.ids.extract_if(.., |id| !is_affected(id)));
+        self.withheld.addresses = addresses;
+        for id in released {
+            if let Err(error) = self.insert(out, id.marked_container(), id.ip(), id.hostname()) {
+                tracing::warn!(%error, hostname = id.hostname(), "cannot publish a name again");
+            }
+        }
+    }
+
     /// Deletes the matching names of this host, also in their projects, and returns their number.
     pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) -> usize {
         let is_owned = |id: &Id| {
@@ -398,6 +439,7 @@ impl Names {
         let lower = name.to_ascii_lowercase();
         let named = self
             .answers(&lower)
+            .chain(self.withheld.ids.iter().map(|id| &**id))
             .filter(|id| is_owned(id) && id.hostname() == name);
         let full = named.filter_map(|id| Some((id.scope(), self.in_project(&name, id.marked_container())?)));
         let full = Vec::from_iter(full);
@@ -415,7 +457,8 @@ impl Names {
     pub fn set_readiness(&mut self, out: &mut dyn ChannelContext, container: &str, readiness: Readiness) {
         let is_unready = readiness == Readiness::Unready;
         let is_outdated = |id: &&Arc<Id>| id.container() == container && id.tags().is_unready != is_unready;
-        let outdated = Vec::from_iter(self.own().filter(is_outdated).cloned());
+        let registered = self.own().chain(&self.withheld.ids);
+        let outdated = Vec::from_iter(registered.filter(is_outdated).cloned());
         let mut replaced = Ids::new();
         for id in outdated {
             let tags = Tags {
@@ -453,7 +496,10 @@ impl Names {
     }
 
     fn delete_where(&mut self, out: &mut dyn ChannelContext, predicate: impl Fn(&Id) -> bool) -> usize {
-        self.delete_any_where(out, |id| !is_internal(id) && predicate(id))
+        let withheld = Vec::from_iter(self.withheld.ids.extract_if(.., |id| predicate(id)));
+        let count = withheld.len();
+        self.local_changes.extend(withheld);
+        count + self.delete_any_where(out, |id| !is_internal(id) && predicate(id))
     }
 
     fn delete_any_where(&mut self, out: &mut dyn ChannelContext, predicate: impl Fn(&Id) -> bool) -> usize {

@@ -154,6 +154,21 @@ pub enum AddressUse {
     Forbidden,
 }
 
+impl AddressUse {
+    /// Returns whether an address may be used. `range` is the allocation range.
+    #[must_use]
+    pub fn allows(&self, range: Option<Cidr>, address: IpAddr) -> bool {
+        match (self, address, range) {
+            (Self::Forbidden, ..) => false,
+            (Self::Leased { ranges, .. }, IpAddr::V4(address), Some(range)) => {
+                let address = u32::from(address);
+                !range.range().contains(address) || ranges.iter().any(|own| own.contains(address))
+            }
+            _ => true,
+        }
+    }
+}
+
 /// Command about TCP control connections.
 pub enum ConnectionCommand {
     /// Dials a target. `names` are the configured peers at this address, as the user wrote them.

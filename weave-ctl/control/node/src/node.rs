@@ -404,6 +404,7 @@ impl Node {
     pub fn flush(&mut self, time: Time) {
         if !matches!(self.stage, Stage::Stopped) {
             self.serve_leases(time);
+            self.withhold_names(time);
             self.finish_start(time);
             self.run_timers(time);
             self.follow_roster(time);

@@ -301,7 +301,9 @@ impl Trust {
         let ours = self.credentials().ok_or(Refusal::UnknownToken)?;
         let invitation = ours.invitations.iter().find(|one| one.id == id);
         let invitation = invitation.ok_or(Refusal::UnknownToken)?;
-        invitation.check(now, &ours.roster)?;
+        if invitation.check(now, &ours.roster)? == 0 {
+            return Err(Refusal::NoFreeUse);
+        }
         let admin = invitation.is_admin;
         let label = format!("{}({})", host.name, host.nickname);
         match () {

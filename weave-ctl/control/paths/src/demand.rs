@@ -82,6 +82,12 @@ impl Demand {
         }
     }
 
+    /// Has a peer dialled, and its connection kept, as if frames needed that. They do not wait for it.
+    pub(crate) fn require_connection(&mut self, now: Now, peer: PeerName) {
+        self.insert(now, peer, Need::Connection);
+        self.head_starts.remove(&peer);
+    }
+
     /// Records a further frame. Returns `false` if the peer is idle.
     pub(crate) fn refresh(&mut self, now: Now, peer: PeerName) -> bool {
         let Some(entry) = self.peers.get_mut(&peer) else {

@@ -87,6 +87,8 @@ pub struct View {
     pub overlays: BTreeMap<PeerName, Overlay>,
     /// Broadcast trees by origin, including the tree of this host.
     pub floods: BTreeMap<PeerName, Tree>,
+    /// Whether these are one tree, as in a partial mesh.
+    pub shares_tree: bool,
     /// Name of this host.
     pub own_name: Option<PeerName>,
     /// Peers that are no longer connected to this host, but whose last topology record still lists that connection.
@@ -373,16 +375,20 @@ impl Forwarding {
         floods
     }
 
-    /// Returns the vanished neighbours, which still receive this host's broadcasts: no other peer relays them, and the
-    /// neighbour does not send them back. A peer whose path is yet to open gets them along the tree.
+    /// Returns the vanished neighbours that still receive this host's broadcasts: no other peer relays them, and the
+    /// neighbour does not send them back. In a partial mesh its kernel would pass them on along the old tree, so that other
+    /// hosts would get them twice.
     fn vanished_neighbours(&self, view: &View, routed: &BTreeSet<u32>) -> Vec<u32> {
-        let on_tree = BTreeSet::from_iter(view.on_demand.iter().filter_map(|name| view.short_id_of(name)));
+        if view.shares_tree {
+            return Vec::new();
+        }
         let direct = self
             .retained
             .iter()
             .filter(|(id, retained)| retained.hop.via == **id);
-        let ids = direct.map(|(id, _)| *id);
-        ids.filter(|id| !routed.contains(id) && !on_tree.contains(id))
+        direct
+            .map(|(id, _)| *id)
+            .filter(|id| !routed.contains(id))
             .collect()
     }
 

@@ -64,6 +64,7 @@ fn view() -> View {
             (name(3), tree(2, &[])),
         ]
         .into(),
+        shares_tree: false,
         orphans: BTreeSet::new(),
     }
 }
@@ -231,6 +232,23 @@ fn inherited_next_hops_of_unknown_peers_can_be_forgotten() {
     let tables = forwarding.update(at(2), &unconnected);
     assert_eq!(tables.peers, [hop_of(2), (103, NextHop::default())].into());
     assert_eq!(tables.senders.len(), 1);
+}
+
+#[test]
+fn a_vanished_neighbour_gets_broadcasts_only_in_a_full_mesh() {
+    for (shares_tree, copies) in [(false, Some(1)), (true, None)] {
+        let mut forwarding = Forwarding::default();
+        forwarding.update(at(0), &view());
+        let alone = View {
+            own_id: 101,
+            own_name: Some(name(1)),
+            floods: [(name(1), tree(1, &[]))].into(),
+            shares_tree,
+            ..View::default()
+        };
+        let tables = forwarding.update(at(1), &alone);
+        assert_eq!(tables.floods.get(&101).map(|hops| hops.count), copies);
+    }
 }
 
 #[test]

@@ -341,6 +341,13 @@ impl Paths {
         self.host.is_stale = true;
     }
 
+    /// Has a partial mesh connect to a peer, and keep the connection for a few minutes.
+    pub fn require_connection(&mut self, now: Now, mesh: &Mesh, peer: PeerName) {
+        if mesh.is_partial() && mesh.connection_to(peer).is_none() {
+            self.host.demand.require_connection(now, peer);
+        }
+    }
+
     /// Notes that routes or short IDs of the mesh have changed.
     pub fn topology_changed(&mut self) {
         self.host.is_stale = true;

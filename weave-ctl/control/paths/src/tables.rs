@@ -54,6 +54,7 @@ impl Sources<'_> {
             sleeve_paths: self.by_name(|one| one.sleeve.map(|(_, path)| path)),
             overlays: self.by_name(|one| one.overlay),
             floods,
+            shares_tree: mesh.is_partial(),
             orphans: orphans.map(|peer| peer.name).collect(),
             on_demand: BTreeSet::new(),
             mtu: self.host.mtu().into(),

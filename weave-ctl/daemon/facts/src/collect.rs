@@ -2,7 +2,9 @@
 //!
 //! Facts that cannot be determined are left out. Nothing on the host is changed.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,7 +15,8 @@ use weave_client::presence;
 use weave_daemon::store::{self, Store, StoreError};
 use weave_dns_server::server::PORT;
 use weave_doctor::HostFacts;
-use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, PortRules, PortUser};
+use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, Holder, PortRules, PortUser};
+use weave_endpoints::{Record, Runtime};
 use weave_linux::bridge::{HOST_END, TAP};
 use weave_linux::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_linux::link::Link;
@@ -88,7 +91,9 @@ pub(super) async fn collect(env: &Env) -> Observations {
             }
         }
         if report.is_some() && root {
-            facts.cut_off = cut_off(&env.client()).await;
+            let records = container::all_records(&env.client(), TIMEOUT).await;
+            facts.holders = holders(&records);
+            facts.cut_off = cut_off(records).await;
         }
         // A report without `process` comes from Weave Net, which does not create these firewall rules.
         if root && report.as_ref().is_some_and(|report| report.process.is_some()) {
@@ -266,9 +271,9 @@ fn interfaces(facts: &mut HostFacts, report: Option<&Report>, links: &[Link]) {
 /// Finds the running containers without their address or their route in one of their subnets. The kernel removes that route together with
 /// the interface or the address, and when the interface goes down. It stays if a container moves its address to a
 /// bridge of its own, which is no fault.
-async fn cut_off(client: &Client) -> Vec<CutOff> {
+async fn cut_off(records: Vec<Record>) -> Vec<CutOff> {
     let mut found = Vec::new();
-    for record in container::all_records(client, TIMEOUT).await {
+    for record in records {
         if let Some(namespace) = &record.container.namespace
             && let Some(ns) = namespace.open().await
             && let Ok(routes) = routes::list(&ns, None).await
@@ -291,6 +296,18 @@ async fn cut_off(client: &Client) -> Vec<CutOff> {
         }
     }
     found
+}
+
+fn holders(records: &[Record]) -> BTreeMap<IpAddr, Holder> {
+    let mut holders = BTreeMap::new();
+    for record in records.iter().filter(|record| !record.container.name.is_empty()) {
+        let holder = Holder {
+            name: record.container.name.clone(),
+            needs_restart: record.runtime == Runtime::Plugin,
+        };
+        holders.extend(record.networks().iter().map(|own| (own.ip(), holder.clone())));
+    }
+    holders
 }
 
 /// Returns the BPF programs that a port of the bridge should have.

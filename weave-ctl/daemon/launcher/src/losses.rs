@@ -24,6 +24,14 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
     losses.extend(of_dependent_containers(env).await);
     if let Ok(Some(credentials)) = host_key::load(&directories) {
         losses.extend(membership(&credentials).map(str::to_owned));
+        if credentials
+            .roster
+            .lessees(credentials.key.public())
+            .next()
+            .is_some()
+        {
+            losses.push("the leases of the ephemeral hosts that this host has invited, and so their containers' network".to_owned());
+        }
     } else if (SavedPassword { directories }).evidence().is_some() {
         losses.push("the saved password: a later launch is unencrypted unless you give it again".to_owned());
     }

@@ -64,7 +64,12 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     let cluster = report.cluster;
     // The addresses of a clone belong to its original.
     let is_shut_out = cluster.as_ref().is_some_and(|cluster| cluster.shut_out.is_some());
-    if let Some(cluster) = cluster.filter(|cluster| !is_shut_out && cluster.hosts.len() > 1) {
+    // An ephemeral host is removed by itself, and revoking it would end the token of its whole group.
+    if let Some(cluster) = cluster
+        && !is_shut_out
+        && cluster.lease.is_none()
+        && cluster.hosts.len() > 1
+    {
         note(&format!(
             "NOTE: this host's key stays a member until an admin runs 'weave revoke {:.16}'.",
             cluster.key

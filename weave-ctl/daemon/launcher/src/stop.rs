@@ -73,6 +73,9 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
     }
     let mut network_lock = None;
     let is_running = Lock::holder(&env.paths.run_dir).is_some();
+    if is_running {
+        warn_of_leases(purpose, env).await;
+    }
     // Docker removes the network only if its plugin answers.
     if purpose == Purpose::Uninstall && (is_running || standby::is_running(&env.paths.run_dir)) {
         network_lock = remove_all_networks(env).await;
@@ -128,6 +131,24 @@ pub(super) async fn before_restart(env: &Env, ended_by: EndedBy) -> Outcome {
         end_daemon(&env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?;
     }
     Ok(())
+}
+
+/// Warns if this host is ephemeral, or such hosts depend on it.
+async fn warn_of_leases(purpose: Purpose<'_>, env: &Env) {
+    let report = within(REPORT_TIMEOUT, env.client().without_waiting().report()).await;
+    let cluster = report.ok().and_then(|report| report.cluster).unwrap_or_default();
+    if cluster.lease.is_some() && purpose != Purpose::Relaunch {
+        note(
+            "NOTE: this ephemeral host leaves the cluster, and disconnects its containers, also from each other.",
+        );
+    }
+    let lessees = cluster.lessees_of(&cluster.key);
+    if !lessees.is_empty() {
+        note(&format!(
+            "WARNING: these ephemeral hosts disconnect their containers if weave stays stopped here for most of their absence: {}",
+            lessees.join(", ")
+        ));
+    }
 }
 
 /// Warns about the connections whose traffic needs the daemon. A daemon that has just started is first given time to

@@ -10,7 +10,7 @@ use weave_linux::barrier::Marking;
 use weave_linux::expose::{self, Exposed, Masquerade};
 use weave_linux::gateway::{self, Bridges, Use};
 use weave_linux::{NetError, Netlink, barrier, ipv6};
-use weave_node::RequestError;
+use weave_node::{AddressUse, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_store::Store;
 use weave_types::address::{Cidr, IpNetwork};
@@ -60,6 +60,10 @@ pub(crate) struct Exposure {
     traffic_rules: TrafficRules,
     /// Range that gives the bridge IPv6 addresses.
     ipv6: Option<Ipv6Range>,
+    /// Allocation range.
+    range: Option<Cidr>,
+    /// Addresses that this host may use. The others stay in the list, but not on the bridge.
+    allowed: watch::Sender<AddressUse>,
     /// Exposed addresses, without the IPv6 addresses that are derived from the IPv4 ones.
     list: Mutex<Vec<Exposed>>,
     /// Copy of `list` for readers that must not wait for the firewall.
@@ -116,6 +120,8 @@ impl Exposure {
             traffic_rules: traffic_rules.clone(),
             store: Arc::clone(store),
             ipv6: config.ipv6,
+            range: config.range,
+            allowed: watch::Sender::new(AddressUse::Unlimited),
             list: Mutex::new(list.clone()),
             published: watch::Sender::new(list.clone()),
             local: Mutex::default(),
@@ -145,7 +151,32 @@ impl Exposure {
     }
 
     async fn wanted_addresses(&self, list: &[Exposed]) -> Vec<IpNetwork> {
-        self.wanted(list).await.iter().map(|one| one.cidr).collect()
+        let usable = Vec::from_iter(list.iter().filter(|one| self.may_use(one.cidr)).cloned());
+        self.wanted(&usable).await.iter().map(|one| one.cidr).collect()
+    }
+
+    fn may_use(&self, address: IpNetwork) -> bool {
+        self.allowed.borrow().allows(self.range, address.ip())
+    }
+
+    /// Takes the addresses from the bridge that an ephemeral host may not use, and puts back those that it may use again.
+    pub(crate) async fn follow_lease(&self, allowed: AddressUse) -> Result<(), NetError> {
+        let list = self.published.borrow().clone();
+        let had = self.wanted_addresses(&list).await;
+        self.allowed.send_replace(allowed);
+        let forbidden = list
+            .iter()
+            .map(|one| one.cidr)
+            .filter(|cidr| !self.may_use(*cidr));
+        for address in ipv6::complete(self.ipv6, &Vec::from_iter(forbidden)) {
+            expose::remove_address(&self.nl, &self.bridges.weave, address).await?;
+        }
+        for address in self.wanted_addresses(&list).await {
+            if !had.contains(&address) {
+                expose::add_address(&self.nl, &self.bridges.weave, address).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the addresses that have this use or a wider one.
@@ -372,6 +403,7 @@ impl Exposure {
         } else {
             applied?;
         }
+        wanted.retain(|cidr| self.may_use(*cidr));
         let bridge = nl.find_link(name).await;
         let mtu_allows_ipv6 = bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
         let range = if mtu_allows_ipv6 { self.ipv6 } else { None };

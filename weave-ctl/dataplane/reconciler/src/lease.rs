@@ -1,5 +1,6 @@
 //! Keeps an ephemeral host from using addresses that may belong to others (control.md 1.22). The BPF programs stop all its
-//! frames at the end of the lease, with or without a daemon. The daemon also closes the ports of the containers.
+//! frames at the end of the lease, with or without a daemon. The daemon also closes the ports of the containers, and takes
+//! the host's own addresses from the bridge.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -46,22 +47,22 @@ impl Lease {
 
     /// Returns whether a port has to be closed; `None` if that is not known yet. `range` is the allocation range.
     pub(crate) fn forbids(&self, range: Option<Cidr>, port: &Link) -> Option<bool> {
-        let ranges = match self.allowed.as_ref()? {
-            AddressUse::Unlimited => return Some(false),
-            AddressUse::Forbidden => return Some(true),
-            AddressUse::Leased { ranges, .. } => ranges,
-        };
-        let is_foreign = |address: &IpAddr| {
-            let (IpAddr::V4(address), Some(range)) = (address, range) else {
-                return false;
-            };
-            let address = u32::from(*address);
-            range.range().contains(address) && !ranges.iter().any(|own| own.contains(address))
-        };
-        Some(
+        let allowed = self.allowed.as_ref()?;
+        let is_foreign = |address: &IpAddr| !allowed.allows(range, *address);
+        let has_foreign = || {
             port.identity()
-                .is_some_and(|identity| identity.addrs.iter().any(is_foreign)),
-        )
+                .is_some_and(|identity| identity.addrs.iter().any(is_foreign))
+        };
+        Some(match allowed {
+            AddressUse::Unlimited => false,
+            AddressUse::Leased { .. } => has_foreign(),
+            AddressUse::Forbidden => true,
+        })
+    }
+
+    /// Returns the addresses that this host may use; `None` if that is not known yet.
+    pub(crate) fn allowed(&self) -> Option<&AddressUse> {
+        self.allowed.as_ref()
     }
 
     /// Tells the BPF programs, if there are any, when the lease ends.

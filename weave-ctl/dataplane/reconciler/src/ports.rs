@@ -333,13 +333,16 @@ impl Ports {
         tell(host, PortChange::Scanned(ports, alive.into_iter().collect())).await;
     }
 
-    /// Sets the ports down whose addresses this ephemeral host may not use.
+    /// Sets the ports down whose addresses this ephemeral host may not use, and takes such addresses from the bridge.
     pub(crate) async fn close_forbidden(&self, host: &Shared) -> anyhow::Result<()> {
         for link in host.nl.links().await? {
             let is_open = link.up && self.hairpin.contains_key(&link.index);
             if is_open && self.lease.forbids(host.config.range, &link) == Some(true) {
                 close_without_lease(host, &link).await?;
             }
+        }
+        if let Some(allowed) = self.lease.allowed() {
+            host.exposure.follow_lease(allowed.clone()).await?;
         }
         Ok(())
     }

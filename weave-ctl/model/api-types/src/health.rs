@@ -236,6 +236,9 @@ pub struct LostAddress {
     /// Shortened ID of the container on the other host; empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub their_ident: String,
+    /// Whether this host, being ephemeral, keeps the container disconnected instead of using the address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_disconnected: bool,
     /// Time since the detection, in seconds.
     pub since_seconds: u64,
 }

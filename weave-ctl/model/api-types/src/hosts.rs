@@ -55,6 +55,18 @@ pub struct Cluster {
     pub hosts: Vec<Host>,
 }
 
+impl Cluster {
+    /// Returns the nicknames of the ephemeral hosts whose leases the admin with this key renews.
+    #[must_use]
+    pub fn lessees_of(&self, key: &str) -> Vec<String> {
+        let lessees = self
+            .hosts
+            .iter()
+            .filter(|host| host.lessor.as_deref() == Some(key));
+        lessees.map(|host| host.nick_name.clone()).collect()
+    }
+}
+
 /// Permission of an ephemeral host to use its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -77,6 +89,9 @@ pub struct Host {
     /// Public key in hexadecimal digits; empty if it is not enrolled.
     pub key: String,
     pub role: Role,
+    /// Key of the admin that renews its lease, if it is an ephemeral member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lessor: Option<String>,
     /// Addresses at which it has listened, the latest first.
     pub addresses: Vec<String>,
     /// Time since it was reachable: 0 while it is, `None` if that is unknown.
@@ -93,7 +108,7 @@ pub enum Role {
     /// Member that the cluster removes when it has been absent.
     Ephemeral,
     Revoked,
-    /// The admin that admitted the host had already been revoked.
+    /// The admission of the host does not count, because its admin was revoked.
     Void,
     /// The host has only the password, while the cluster moves to host keys.
     #[serde(rename = "not enrolled")]

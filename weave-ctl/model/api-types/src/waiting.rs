@@ -41,10 +41,13 @@ impl Report {
         } else {
             None
         };
+        let lease = self.cluster.as_ref().and_then(|cluster| cluster.lease.as_ref());
+        let lessor = lease.map_or("its admin", |lease| &lease.lessor);
         let for_peer = |reason: String| (reason, true);
         let for_now = |reason: String| (reason, false);
         let (reason, needs_peer) = match (vote, claim) {
             _ if has_lost_data => for_peer(format!("this host has no address ring. {DATA_LOST}")),
+            _ if ipam.withheld => for_peer(format!("this ephemeral host has no lease from {lessor}")),
             // The vote has no quorum until it begins.
             (Some((0, _)), _) => for_peer(format!("{undivided}: the vote on that waits for the other hosts")),
             (Some((quorum, known)), _) if known < quorum => for_peer(format!(
@@ -79,7 +82,7 @@ impl Report {
         Wait {
             reason: format!("{reason}{failed}; 'weave doctor' says what to do"),
             // Hosts that are connected may soon decide without the missing ones.
-            needs_peer: needs_peer && self.router.peers.len() <= 1,
+            needs_peer: needs_peer && (ipam.withheld || self.router.peers.len() <= 1),
         }
     }
 }

@@ -53,6 +53,8 @@ pub struct HostFacts {
     pub off_bridge: Vec<String>,
     /// Running containers that cannot reach one of their subnets.
     pub cut_off: Vec<CutOff>,
+    /// Containers of this host, by address.
+    pub holders: BTreeMap<IpAddr, Holder>,
     /// Docker containers that need a port of WeaveDNS.
     pub dns_conflicts: DnsConflicts,
     /// Running containers of Compose that keep data on this host.
@@ -79,6 +81,14 @@ impl HostFacts {
         self.open_files
             .is_some_and(|(open, limit)| open + SPARE_FILES > limit)
     }
+}
+
+/// Container that has an address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Holder {
+    pub name: String,
+    /// Whether its runtime asks for the addresses, so that only a restart gives it new ones.
+    pub needs_restart: bool,
 }
 
 /// Running container that cannot reach one of its subnets.

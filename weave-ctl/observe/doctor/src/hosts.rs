@@ -1,8 +1,8 @@
 //! Checks of a cluster with host keys.
 
-use weave_api_types::hosts::{Lease, Role};
+use weave_api_types::hosts::{Cluster, Lease, Role};
 
-use super::{Code, Finding, View, seconds};
+use super::{Code, Finding, View, list, seconds};
 
 /// Time in seconds that a new daemon may take to get a lease.
 const FIRST_LEASE: u64 = 10;
@@ -37,8 +37,32 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let lease = lease.and_then(|lease| overdue_lease(view, lease));
     shut_out
         .chain(lease)
+        .chain(absent_lessors(cluster))
         .chain(cluster.warnings.iter().map(warning))
         .collect()
+}
+
+/// Reports the admins that are unreachable although other hosts have leases from them. Those hosts report that themselves.
+fn absent_lessors(cluster: &Cluster) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let is_permanent = cluster.lease.is_none();
+    for admin in cluster.hosts.iter().filter(|host| host.role == Role::Admin) {
+        let lessees = cluster.lessees_of(&admin.key);
+        if is_permanent && admin.last_seen_seconds != Some(0) && !lessees.is_empty() {
+            let name = &admin.nick_name;
+            let what = format!(
+                "{name} is unreachable, and renews the leases of {}",
+                list(&lessees)
+            );
+            found.push(
+                Finding::warning(Code::NoLease, what)
+                    .why("an ephemeral host that cannot reach its admin disconnects its containers when its lease ends")
+                    .run(format!("start weave on {name}, or restore the connection to it"))
+                    .run(format!("if it is gone for good: weave revoke {name}, and have its hosts join anew with a token of another admin")),
+            );
+        }
+    }
+    found
 }
 
 fn overdue_lease(view: &View<'_>, lease: &Lease) -> Option<Finding> {

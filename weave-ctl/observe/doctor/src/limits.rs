@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_api_types::MapFill;
+use weave_api_types::{MapFill, Report};
 use weave_common::policy::MAX_COUNTED_RULES;
 use weave_common::{MAX_FLOOD_HOPS, MAX_MACS};
 use weave_names::names::{MAX_ENTRIES, MAX_PER_ORIGIN};
@@ -41,7 +41,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                 map.entries as usize,
                 map.most as usize,
                 why,
-                &remedy_for(map),
+                &remedy_for(map, report),
             );
         }
     }
@@ -75,10 +75,21 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     found
 }
 
-fn remedy_for(map: &MapFill) -> String {
+/// Returns the number of addresses that the ring shows as being in use in the whole cluster.
+fn addresses_in_use(report: &Report) -> u64 {
+    let entries = report.ipam.iter().flat_map(|ipam| &ipam.entries);
+    entries
+        .filter_map(|entry| entry.size.checked_sub(entry.free?))
+        .sum()
+}
+
+fn remedy_for(map: &MapFill, report: &Report) -> String {
     match map.name.as_str() {
-        // The map has two entries for each container, so this doubles it.
-        "MACS" => format!("weave options set --max-containers={}", map.most),
+        "MACS" => {
+            // The map has two entries for each container, so this at least doubles it.
+            let containers = addresses_in_use(report).max(map.most.into());
+            format!("weave options set --max-containers={containers}")
+        }
         "SOURCES" => "run fewer containers on this host".to_owned(),
         "LOCAL_IPS" => "give this host fewer addresses".to_owned(),
         _ => "divide the cluster: no option raises this limit".to_owned(),

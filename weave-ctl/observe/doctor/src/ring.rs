@@ -22,8 +22,11 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(ipam) = &view.report.ipam {
         conflicts(view, ipam, &mut found);
-        lost_addresses(ipam, &mut found);
-        unreachable_owners(view, ipam, &mut found);
+        lost_addresses(view, ipam, &mut found);
+        // Without a lease this host's ring may be outdated, and the finding about the lease says what to do.
+        if !ipam.withheld {
+            unreachable_owners(view, ipam, &mut found);
+        }
         found.extend(ipam.paxos.as_ref().map(consensus));
     }
     found
@@ -65,22 +68,33 @@ fn conflicts(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
 }
 
 /// Reports addresses that another peer took over while this host was away.
-fn lost_addresses(ipam: &Ipam, found: &mut Vec<Finding>) {
+fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     for lost in &ipam.lost {
-        let ident = &lost.ident;
         let address = &lost.address;
+        // Docker's plugin records an address under itself.
+        let holder = address.parse().ok().and_then(|ip| view.facts.holders.get(&ip));
+        let ident = holder.map_or(&lost.ident, |holder| &holder.name);
         let owner = format!("{}({})", lost.peer, lost.nickname);
         let what = match lost.their_ident.as_str() {
+            _ if lost.is_disconnected => {
+                format!("{ident} is disconnected: its address {address} belongs to {owner} now")
+            }
             "" => format!("{address} of {ident} belongs to {owner} now, and is in use there"),
             theirs => format!("{address} is in use twice: by {ident} here, and by {theirs} on {owner}"),
         };
-        let mut finding =
-            Finding::problem(Code::AddressLost, what).why("two containers have the same address");
+        let mut finding = Finding::problem(Code::AddressLost, what).why(if lost.is_disconnected {
+            "the address was given away while this ephemeral host was absent"
+        } else {
+            "two containers have the same address"
+        });
         if !ipam.conflicts.is_empty() {
             finding = finding.run("fix the finding 'ring-conflict' first");
         }
         found.push(finding.run(match ident.as_str() {
             EXPOSE => "weave hide && weave expose".to_owned(),
+            _ if holder.is_some_and(|holder| holder.needs_restart) => {
+                format!("restart the container, which gives it a new address: docker restart {ident}")
+            }
             _ => format!("weave detach {ident} && weave attach {ident}"),
         }));
     }
@@ -137,7 +151,8 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     if !ephemeral.is_empty() {
         let what = format!("ephemeral hosts are absent: {}", shown(ephemeral));
         let why = "the admin that has invited them removes them when their absence has lasted long enough";
-        found.push(Finding::note(Code::OwnerRemoved, what).why(why));
+        let run = "if that admin is gone for good, revoke it: weave revoke NAME";
+        found.push(Finding::note(Code::OwnerRemoved, what).why(why).run(run));
     }
     if unreachable.is_empty() {
         return;

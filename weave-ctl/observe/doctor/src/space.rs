@@ -54,6 +54,9 @@ fn default_subnet(ipam: &Ipam) -> Option<(u64, u64)> {
 }
 
 fn free_space(ipam: &Ipam, found: &mut Vec<Finding>) {
+    if ipam.withheld {
+        return;
+    }
     let whole = if ipam.entries.is_empty() {
         None
     } else {

@@ -876,6 +876,19 @@ fn nobody_is_asked_to_bring_back_a_revoked_or_ephemeral_host() {
 }
 
 #[test]
+fn an_absent_admin_is_reported_with_the_hosts_that_have_leases_from_it() {
+    for (last_seen, is_reported) in [(0, false), (70, true)] {
+        let admin = json!({"NickName": "two", "Name": TWO, "Key": "aa", "Role": "admin", "Addresses": [], "LastSeenSeconds": last_seen});
+        let lessee = json!({"NickName": "job", "Name": "", "Key": "bb", "Role": "ephemeral", "Lessor": "aa", "Addresses": []});
+        let cluster =
+            json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [admin, lessee]});
+        let found = with(&[("/Cluster", cluster)], &host());
+        let names_lessee = |finding: &Finding| finding.id == Code::NoLease && finding.what.ends_with("job");
+        assert_eq!(found.iter().any(names_lessee), is_reported, "{found:?}");
+    }
+}
+
+#[test]
 fn losing_the_only_target_is_a_problem() {
     for (peer, severity) in [(Some(TWO), Severity::Problem), (None, Severity::Warning)] {
         let mut failed = attempt("no route to host");

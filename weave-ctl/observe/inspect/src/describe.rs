@@ -126,6 +126,22 @@ pub(crate) fn add_attachment(host: &mut Host, attachment: Attachment) {
     }
 }
 
+/// Marks the containers that this host, if it is ephemeral, keeps from using their addresses.
+pub(crate) fn mark_disconnected(host: &mut Host, report: &Report) {
+    let Some(ipam) = &report.ipam else { return };
+    let lost = ipam.lost.iter().filter(|lost| lost.is_disconnected);
+    let lost = BTreeSet::<IpAddr>::from_iter(lost.filter_map(|lost| lost.address.parse().ok()));
+    for container in &mut host.containers {
+        if container
+            .addresses
+            .iter()
+            .any(|own| ipam.withheld || lost.contains(own))
+        {
+            container.state = ContainerState::Disconnected;
+        }
+    }
+}
+
 /// Live names of WeaveDNS without the domain, each with the peer that has registered it.
 type Names<'a> = BTreeMap<IpAddr, Vec<(String, &'a str)>>;
 

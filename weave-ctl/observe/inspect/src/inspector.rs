@@ -310,6 +310,7 @@ impl Inspector {
         for attachment in (self.0.attachments)(wanted).await {
             describe::add_attachment(&mut host, attachment);
         }
+        describe::mark_disconnected(&mut host, report);
         self.add_networks(&mut host.containers);
         if !self.allows(asker) {
             if wanted.doctor || wanted.flows.is_some() {

@@ -282,6 +282,8 @@ pub enum ContainerState {
     /// It runs, but fails Docker's health check.
     Unhealthy,
     Paused,
+    /// Its host is ephemeral, and has no lease or has lost one of its addresses.
+    Disconnected,
     /// It has no interface now, and gets one again when it starts.
     Stopped,
     /// Its host does not answer.

@@ -14,7 +14,7 @@ const SHORT_ID: usize = 12;
 #[derive(Debug, PartialEq, Eq)]
 pub enum Unresolved {
     Unknown,
-    /// Several namespaces have the name. These are the qualified names.
+    /// Several namespaces or hosts have the name. These are the names that tell them apart.
     Ambiguous(Vec<String>),
 }
 
@@ -73,6 +73,20 @@ impl ClusterView {
         })
     }
 
+    /// Tells a name that no host has from one that several have. These are listed as `NICKNAME(PEER)`.
+    fn unknown_or_shared(&self, text: &str) -> Unresolved {
+        let nickname = text.strip_prefix("host:").unwrap_or(text);
+        let sharing = self
+            .names()
+            .filter(|(peer, name)| *name == format!("{nickname}({peer})"));
+        let peers = Vec::from_iter(sharing.map(|(peer, _)| peer.to_owned()));
+        if peers.is_empty() {
+            Unresolved::Unknown
+        } else {
+            Unresolved::Ambiguous(peers)
+        }
+    }
+
     /// Returns the containers that a name selects as a filter: those that have it, or whose namespace, network or host has it.
     #[must_use]
     pub fn select(&self, text: &str) -> Vec<&Container> {
@@ -97,7 +111,10 @@ impl ClusterView {
         let name = self.without_domain(text);
         let mut found = Vec::from_iter(self.containers().filter(|one| one.is_called(name)));
         if found.is_empty() {
-            return Ok(vec![self.host_called(text).ok_or(Unresolved::Unknown)?]);
+            let host = self
+                .host_called(text)
+                .ok_or_else(|| self.unknown_or_shared(name))?;
+            return Ok(vec![host]);
         }
         let this_host = self.hosts.first().map(|host| &host.name);
         prefer_namespaces(&mut found, |one| Some(one.end.namespace.as_str()) == near);

@@ -228,7 +228,11 @@ impl Endpoints {
             waited += step;
             let Wait { reason, needs_peer } = self.control().address_wait().await?;
             if needs_peer || Some(waited) == limit {
-                return Err(Error::NoAddress { waited, reason });
+                return Err(Error::NoAddress {
+                    waited,
+                    reason,
+                    needs_peer,
+                });
             }
         }
     }

@@ -70,6 +70,8 @@ pub enum Error {
         waited: Duration,
         /// Cause and remedy.
         reason: String,
+        /// Whether the cause ends when another host connects.
+        needs_peer: bool,
     },
     /// The labels break a rule of network policy, which the text names.
     #[error("{0}")]

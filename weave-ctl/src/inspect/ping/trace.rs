@@ -36,6 +36,7 @@ pub(super) enum Cause {
     NotTried,
     HostDown,
     Paused,
+    Disconnected,
     WrongPassword,
     OtherNetwork,
     OtherSubnet,
@@ -224,9 +225,9 @@ impl<'a> Trace<'a> {
             .first()
             .map(|address| format!("{address}, which is not a known container"));
         self.step("to", server.map(describe).or(outside).unwrap_or_default());
-        ensure_not_paused(client)?;
+        ensure_usable(client)?;
         if let Some(server) = server {
-            ensure_not_paused(server)?;
+            ensure_usable(server)?;
             ensure_shared_network(client, server)?;
         }
         let hosts = Vec::from_iter(
@@ -337,7 +338,7 @@ impl<'a> Trace<'a> {
         match self.view.resolve(text, namespace) {
             Ok(found) => Ok(found),
             Err(Unresolved::Ambiguous(names)) => {
-                let what = format!("{text} is in several namespaces");
+                let what = format!("several containers or hosts are called {text}");
                 Err(Fault::new(
                     Cause::AmbiguousName,
                     what,
@@ -610,14 +611,26 @@ impl<'a> Trace<'a> {
     }
 }
 
-/// Probes cannot detect a paused container, because its kernel still accepts connections.
-fn ensure_not_paused(container: &Container) -> Result<(), Fault> {
+/// Probes cannot detect a paused container, because its kernel still accepts connections. The address of a disconnected one
+/// may answer for another container.
+fn ensure_usable(container: &Container) -> Result<(), Fault> {
     let Container { end, host, state, .. } = container;
-    if *state != ContainerState::Paused {
-        return Ok(());
+    match state {
+        ContainerState::Paused => {
+            let run = format!("run 'docker unpause {}' on {host}", end.name);
+            Err(Fault::new(Cause::Paused, format!("{end} is paused"), [run]))
+        }
+        ContainerState::Disconnected => {
+            let what =
+                format!("{end} is disconnected, as the ephemeral host {host} has no lease for its address");
+            Err(Fault::new(
+                Cause::Disconnected,
+                what,
+                [format!("run 'weave doctor' on {host}")],
+            ))
+        }
+        _ => Ok(()),
     }
-    let run = format!("run 'docker unpause {}' on {host}", end.name);
-    Err(Fault::new(Cause::Paused, format!("{end} is paused"), [run]))
 }
 
 fn ensure_shared_network(client: &Container, server: &Container) -> Result<(), Fault> {
@@ -667,9 +680,9 @@ mod tests {
     #[test]
     fn a_paused_container_does_not_work() {
         let mut container = Container::default();
-        assert!(ensure_not_paused(&container).is_ok());
+        assert!(ensure_usable(&container).is_ok());
         container.state = ContainerState::Paused;
-        assert!(ensure_not_paused(&container).is_err_and(|fault| fault.cause == Cause::Paused));
+        assert!(ensure_usable(&container).is_err_and(|fault| fault.cause == Cause::Paused));
     }
 
     #[tokio::test]

@@ -187,6 +187,10 @@ pub enum Refusal {
     )]
     UsedToken,
     #[error(
+        "the token admits no further host until one of its hosts is removed: get one for more with 'weave invite --uses'"
+    )]
+    NoFreeUse,
+    #[error(
         "a host that joined with the token was revoked, which invalidated the token: get a new one with 'weave invite'"
     )]
     BurntToken,

@@ -122,14 +122,15 @@ pub struct Invitation {
 }
 
 impl Invitation {
-    /// Returns the number of hosts that may still join, and fails if there is none. `now` is in Unix seconds.
+    /// Returns the number of hosts that may join now. It can be 0 for ephemeral hosts, which free their uses. `now` is in Unix
+    /// seconds.
     ///
     /// # Errors
     /// Fails if the token is used up, has expired, or has admitted a host that was revoked since.
     pub fn check(&self, now: i64, roster: &Roster) -> Result<usize, Refusal> {
         let roles = Vec::from_iter(roster.admitted_with(self.id).map(|(_, host)| host.role));
         match (self.uses as usize).saturating_sub(roles.len()) {
-            0 => Err(Refusal::UsedToken),
+            0 if self.absence.is_none() => Err(Refusal::UsedToken),
             _ if self.expires <= now => Err(Refusal::ExpiredToken),
             // The revoked host may still have it.
             _ if roles.contains(&Role::Revoked) => Err(Refusal::BurntToken),

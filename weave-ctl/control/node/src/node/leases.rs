@@ -1,5 +1,6 @@
 //! Ephemeral hosts: the lease of this host, and those that it grants as an admin (wire.md 13.7).
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use rand::RngExt as _;
@@ -71,11 +72,12 @@ impl Node {
         if let Some(lessor) = self.lessor() {
             let send = |request| self.gossip.send_lease_message(time, lessor, request);
             self.leases.lessee.renew(time.since_boot, send);
+            if self.leases.lessee.is_overdue(time.since_boot) {
+                // A host on the route may have failed, which its neighbours can take longer to notice than the lease lasts.
+                self.paths.require_connection(time.now, &self.gossip.mesh, lessor);
+            }
             self.check_lease(time);
-            // The host's own address has no port that could be closed.
-            let is_blocked =
-                self.lease_left(time).is_zero() || self.allocator().is_some_and(Allocator::exposes_orphan);
-            allowed = if is_blocked {
+            allowed = if self.lease_left(time).is_zero() {
                 AddressUse::Forbidden
             } else {
                 AddressUse::Leased {
@@ -91,6 +93,15 @@ impl Node {
         }
     }
 
+    /// Publishes no name for an address that this host may not use, as its clients would reach a stranger.
+    pub(super) fn withhold_names(&mut self, time: Time) {
+        let unusable = self.allocator().map(Allocator::unusable_addresses);
+        let unusable = unusable.into_iter().flatten();
+        let addresses = unusable.map(|address| Ipv4Addr::from(address).into()).collect();
+        self.gossip
+            .names(time, |names, out| names.channel().withhold(out, addresses));
+    }
+
     fn on_lease_message(
         &mut self,
         time: Time,
@@ -102,7 +113,7 @@ impl Node {
         let Some(lease) = ours.own()?.lease else {
             let host = ours.roster.member(signer)?;
             host.lease.filter(|lease| lease.lessor == ours.key.public())?;
-            let space = space_of(host.name).unwrap_or_default();
+            let space = space_of(host.name);
             let ticket = self.rng.random();
             return self
                 .leases
@@ -113,7 +124,8 @@ impl Node {
             _ if signer != lease.lessor => None,
             Message::Grant { asked, ticket, space } => {
                 // A lessor without an allocator takes nothing over.
-                let agrees = space == 0 || space_of(self.identity.name).is_none_or(|ours| ours == space);
+                let both = space.zip(space_of(self.identity.name));
+                let agrees = both.is_none_or(|(theirs, ours)| theirs == ours);
                 let lessee = &mut self.leases.lessee;
                 lessee.on_grant(time.since_boot, (asked, ticket), lease.absence(), agrees)
             }

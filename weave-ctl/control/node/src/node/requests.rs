@@ -334,6 +334,11 @@ impl Node {
         peer: &str,
         force: bool,
     ) -> Result<When, RequestError> {
+        if self.allocator().is_some_and(Allocator::is_ephemeral) {
+            return Err(RequestError::bad(
+                "an ephemeral host cannot take addresses over: run this on a permanent one",
+            ));
+        }
         let is_match = |known: &PeerSummary| known.nickname == peer || known.name.to_string() == peer;
         if !self.mesh().peers().any(is_match) {
             // Stops dialling the peer, even if it has no address space to take over.

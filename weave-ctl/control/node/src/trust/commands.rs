@@ -120,11 +120,10 @@ fn check_absence(absence: Option<u32>, is_admin: bool) -> Result<(), String> {
     }
 }
 
-/// Returns the nicknames of the members, other than `except`, that cannot hear of a change.
-fn unreachable(around: &Surroundings<'_>, roster: &Roster, except: Option<PeerName>) -> Vec<String> {
-    let absent = roster.hosts().values().filter(|host| {
-        host.is_member() && Some(host.name) != except && around.mesh.peer(host.name).is_none()
-    });
+/// Returns the nicknames of the members that cannot hear of a change.
+fn unreachable(around: &Surroundings<'_>, roster: &Roster) -> Vec<String> {
+    let members = roster.hosts().values().filter(|host| host.is_member());
+    let absent = members.filter(|host| around.mesh.peer(host.name).is_none());
     absent.map(|host| host.nickname.clone()).collect()
 }
 
@@ -253,7 +252,12 @@ impl Trust {
             let revocation = roster.revocation(key, around.policies.signed_by(key), is_met);
             self.add(&[recovery.unwrap_or(&ours.key).sign(Purpose::Roster, &revocation)]);
         }
-        let proof = self.roster().and_then(|roster| roster.proof_of_revocation(key));
+        let after = self.roster().ok_or(NO_KEYS)?;
+        let proof = after.proof_of_revocation(key);
+        let is_excluded = |(other, host): &(&PublicKey, &Host)| {
+            **other != key && host.is_member() && after.member(**other).is_none()
+        };
+        let excluded = roster.hosts().iter().filter(is_excluded);
         let has_admitted = |one: &&Invitation| {
             let is_valid = one.check(around.now, roster).is_ok();
             is_valid && roster.admitted_with(one.id).any(|(admitted, _)| *admitted == key)
@@ -264,7 +268,8 @@ impl Trust {
             key: key.to_string(),
             changed,
             ended_invitations: ended.map(|one| one.id.to_string()).collect(),
-            unconfirmed: unreachable(around, roster, Some(host.name)),
+            also_excluded: excluded.map(|(_, host)| host.nickname.clone()).collect(),
+            unconfirmed: unreachable(around, after),
             record: proof.ok_or(FULL)?.encode(),
         }
         .into())
@@ -304,7 +309,7 @@ impl Trust {
         self.sign(&Statement::Lock { keeps }).then_some(()).ok_or(FULL)?;
         Ok(Locked {
             changed: true,
-            unreachable: unreachable(around, &ours.roster, None),
+            unreachable: unreachable(around, &ours.roster),
         }
         .into())
     }

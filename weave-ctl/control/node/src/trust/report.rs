@@ -40,6 +40,7 @@ impl Trust {
                 name: name.to_string(),
                 key,
                 role,
+                lessor: None,
                 addresses: addresses.map(ToString::to_string).collect(),
                 last_seen_seconds: if is_in && mesh.peer(name).is_some() {
                     Some(0)
@@ -58,7 +59,11 @@ impl Trust {
                 Role::Void => hosts::Role::Void,
             };
             let nickname = host.nickname.clone();
-            row(nickname, host.name, key.to_string(), role)
+            let lease = host.lease.filter(|_| host.is_member());
+            Host {
+                lessor: lease.map(|lease| lease.lessor.to_string()),
+                ..row(nickname, host.name, key.to_string(), role)
+            }
         });
         let others = self.not_enrolled(around).into_iter();
         let others = others.map(|name| {

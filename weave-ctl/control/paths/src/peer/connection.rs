@@ -24,6 +24,8 @@ use crate::{
 
 /// Longest time without a direct path. Then the connection is closed, and dialled again.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest time without any reply in a partial mesh, where gossip and floods of other hosts depend on the neighbour.
+const PARTIAL_MESH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Age of a connection at which no unicast from before it is still on its way.
 const SETTLED: Duration = Duration::from_secs(5);
 /// Time, beyond two round trips, for which only unicasts must arrive before the connection counts as dead.
@@ -244,6 +246,16 @@ impl Peer {
             .is_some_and(|since| cx.clock.has_reached(since + TIMEOUT))
         {
             let error = ConnectionError::other(format!("no working forwarders to {}", self.name));
+            return cx.host.out.push(PathOutput::Close(connection.id, error));
+        }
+        // The kernel of a frozen daemon keeps acknowledging, so TCP notices nothing.
+        if cx.mesh.is_partial()
+            && let Some(since) = self.prober.silent_since()
+            && cx
+                .clock
+                .has_reached(since.max(connection.since) + PARTIAL_MESH_TIMEOUT)
+        {
+            let error = ConnectionError::other("the peer answers no probe");
             cx.host.out.push(PathOutput::Close(connection.id, error));
         }
     }

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{TryFutureExt as _, select_ok};
 use weave_api_types::hosts;
@@ -21,6 +22,10 @@ use super::layers::Layers;
 use super::{Flags, LaunchArgs, RUNNING, range, saved};
 use crate::trust::{read_secret, recovery_text, secret_of};
 use crate::{Env, Failure, Outcome, block_on, need_root, note, out};
+
+/// Time that a daemon which has just started gets to obtain its lease, and the interval at which that is checked.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const LEASE_POLL: Duration = Duration::from_millis(200);
 
 /// Words that may precede the token in an invitation.
 const COMMAND_WORDS: [&str; 3] = ["sudo", "weave", "join"];
@@ -176,7 +181,26 @@ pub fn join(start: StartArgs, words: &[String], env: &Env) -> Outcome {
         return Err(Failure::new(RUNNING, text));
     }
     check_unchanged(&layers, env)?;
+    check_lease(env)?;
     out("This host is already a member of that cluster. Nothing was changed.\n");
+    Ok(())
+}
+
+/// Fails if the running daemon is that of an ephemeral host which gets no lease, and so may have been removed.
+fn check_lease(env: &Env) -> Outcome {
+    let deadline = Instant::now() + LEASE_TIMEOUT;
+    while let Some(lease) = running_cluster(env)?.and_then(|cluster| cluster.lease)
+        && lease.seconds_left == 0
+    {
+        if Instant::now() >= deadline {
+            bail!(
+                "This ephemeral host has joined before, but gets no lease from {}. 'weave doctor' says why. To join with \
+                 another token, run 'weave reset', and then this command again.",
+                lease.lessor
+            );
+        }
+        std::thread::sleep(LEASE_POLL);
+    }
     Ok(())
 }
 

@@ -135,6 +135,8 @@ pub struct Revoked {
     pub changed: bool,
     /// IDs of the invitations with which the host joined, and which now admit no more hosts.
     pub ended_invitations: Vec<String>,
+    /// Nicknames of the hosts that are excluded with it, such as the ephemeral hosts that it has invited.
+    pub also_excluded: Vec<String>,
     /// Nicknames of the members that have not confirmed the revocation with their signature.
     pub unconfirmed: Vec<String>,
     /// The signed revocation, which can be applied on those hosts. It is no secret.
@@ -158,6 +160,13 @@ impl fmt::Display for Revoked {
             writeln!(
                 f,
                 "The token {id:.8}, which it joined with, admits no more hosts."
+            )?;
+        }
+        if !self.also_excluded.is_empty() {
+            let names = self.also_excluded.join(", ");
+            writeln!(
+                f,
+                "These hosts, which it has invited, are excluded with it: {names}"
             )?;
         }
         if self.unconfirmed.is_empty() {

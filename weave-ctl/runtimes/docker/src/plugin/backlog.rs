@@ -17,7 +17,8 @@ pub(crate) const REMOVALS: &str = "weave-released";
 /// File in the data directory that exists if a container could not start because the daemon was unavailable.
 pub(crate) const REFUSED: &str = "weave-refused";
 
-/// How often the start of a refused container is tried. An attempt may wait a minute for an address.
+/// How often the start of a refused container is tried, not counting further refusals. An attempt may wait a minute for an
+/// address.
 const MAX_ATTEMPTS: u32 = 30;
 
 /// Something that Docker has removed.
@@ -136,7 +137,7 @@ impl Restarter {
             if *attempts == MAX_ATTEMPTS {
                 continue;
             }
-            *attempts += 1;
+            *attempts += u32::from(!was_refused);
             is_done = false;
             match client::send(host, Method::POST, &path, None).await {
                 Ok(()) => {

@@ -32,7 +32,7 @@ use weave_types::address::{Cidr, CidrError};
 use weave_types::ipv6_range::PrefixError;
 use weave_types::network::{InvalidName, Network};
 
-/// Code in the refusals whose cause is that the daemon is unavailable. Docker saves only the text of an error.
+/// Code in the refusals whose cause is that the daemon, or a host that it needs, is unavailable. Docker saves only the text of an error.
 const UNAVAILABLE_CODE: &str = "[weave-unavailable]";
 
 /// Reason why a request of Docker is refused. Docker shows the text to the user.
@@ -46,6 +46,9 @@ pub(crate) enum Refusal {
         "Docker has not told weave the name of this network yet; check that its driver is weavemesh, and try again {UNAVAILABLE_CODE}"
     )]
     Undescribed,
+    /// This host can allocate no address until it reaches another one.
+    #[error("{0} {UNAVAILABLE_CODE}")]
+    CutOff(weave_endpoints::Error),
     /// Name of the Docker network.
     #[error(
         "Docker's own allocator would give the same addresses on each host. Remove the network, and run\n  \
@@ -124,9 +127,10 @@ pub(crate) enum Refusal {
 
 impl From<weave_endpoints::Error> for Refusal {
     fn from(error: weave_endpoints::Error) -> Self {
-        use weave_endpoints::Error::{Claim, Control};
+        use weave_endpoints::Error::{Claim, Control, NoAddress};
         match error {
             _ if error.is_stopping() => Self::NotRunning,
+            NoAddress { needs_peer: true, .. } => Self::CutOff(error),
             Claim(RequestError::BadRequest(_)) | Control(RequestError::BadRequest(_)) => {
                 Self::Allocator(error)
             }

@@ -97,7 +97,7 @@ pub fn router<B: Backend>(
             Err(refusal) => {
                 if matches!(
                     refusal,
-                    Refusal::NotRunning | Refusal::TimedOut | Refusal::Undescribed
+                    Refusal::NotRunning | Refusal::TimedOut | Refusal::Undescribed | Refusal::CutOff(_)
                 ) {
                     plugin.backlog.add_refusal();
                 }
