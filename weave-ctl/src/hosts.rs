@@ -41,7 +41,7 @@ pub(crate) struct InviteArgs {
     /// Number of hosts that can join with the token; with --ephemeral at the same time, and by default 1000
     #[arg(long, value_name = "COUNT", default_value = "1", default_value_if("ephemeral", "true", "1000"), value_parser = clap::value_parser!(u32).range(1..))]
     uses: u32,
-    /// How long the token is valid, such as 30m or 7d; with --ephemeral by default 365d
+    /// Time for which the token is valid, such as 30m or 7d; with --ephemeral by default 365d
     #[arg(long, value_name = "DURATION", default_value = "1h", default_value_if("ephemeral", "true", "365d"), value_parser = duration)]
     expires: Duration,
     /// Address or name at which the other host reaches this one; can be repeated [default: this host's addresses]

@@ -436,3 +436,28 @@ fn readiness_changes_all_entries_of_one_container() {
         }
     }
 }
+
+#[test]
+fn withheld_names_stay_registered_and_return_unless_they_were_removed() {
+    let (mut names, out) = (names(), &mut context());
+    let published = |names: &Names| {
+        let live = names.entries().filter(|(_, state)| state.is_live());
+        Vec::from_iter(live.map(|(id, _)| id.container().to_owned()))
+    };
+    names.register(out, "a", ip(1), "a").unwrap();
+    names.register(out, "b", ip(2), "b").unwrap();
+    names.withhold(out, [ip(1)].into());
+    names.register(out, "c", ip(1), "c").unwrap();
+    names.register(out, "d", ip(1), "d").unwrap();
+    assert_eq!(published(&names), ["b"]);
+    let saved = names.take_changes();
+    assert_eq!(
+        saved.iter().filter(|(_, is_registered)| *is_registered).count(),
+        4
+    );
+
+    names.remove_container(out, "c");
+    assert!(matches!(names.take_changes()[..], [(_, false)]));
+    names.withhold(out, BTreeSet::new());
+    assert_eq!(published(&names), ["a", "b", "d"]);
+}

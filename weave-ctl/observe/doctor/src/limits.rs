@@ -87,7 +87,7 @@ fn remedy_for(map: &MapFill, report: &Report) -> String {
     match map.name.as_str() {
         "MACS" => {
             // The map has two entries for each container, so this at least doubles it.
-            let containers = addresses_in_use(report).max(map.most.into());
+            let containers = addresses_in_use(report).max(map.most);
             format!("weave options set --max-containers={containers}")
         }
         "SOURCES" => "run fewer containers on this host".to_owned(),

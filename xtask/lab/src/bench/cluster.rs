@@ -36,7 +36,8 @@ pub struct Arguments {
     /// Measure clusters with host keys, without, or both
     #[arg(long, default_value = "with,without", value_delimiter = ',')]
     keys: Vec<Keys>,
-    /// Seconds in which new paths come to rest before the idle cluster is measured
+    /// Seconds in which new paths come to rest before the idle cluster is measured. A partial mesh needs 200 to release
+    /// the paths that it had as a full one
     #[arg(long, default_value_t = 20)]
     warm_up: u64,
     /// Seconds for which the idle cluster is measured

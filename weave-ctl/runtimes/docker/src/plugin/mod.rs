@@ -138,3 +138,20 @@ impl From<weave_endpoints::Error> for Refusal {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_container_is_started_again_if_its_address_has_waited_for_another_host() {
+        for needs_peer in [true, false] {
+            let refusal = Refusal::from(weave_endpoints::Error::NoAddress {
+                waited: std::time::Duration::ZERO,
+                reason: String::new(),
+                needs_peer,
+            });
+            assert_eq!(refusal.to_string().contains(UNAVAILABLE_CODE), needs_peer);
+        }
+    }
+}
