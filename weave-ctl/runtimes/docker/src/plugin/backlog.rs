@@ -17,8 +17,8 @@ pub(crate) const REMOVALS: &str = "weave-released";
 /// File in the data directory that exists if a container could not start because the daemon was unavailable.
 pub(crate) const REFUSED: &str = "weave-refused";
 
-/// How often the start of a refused container is tried, not counting further refusals. An attempt may wait a minute for an
-/// address.
+/// Maximum number of attempts to start a refused container, not counting those that weave refuses again. An attempt may
+/// wait a minute for an address.
 const MAX_ATTEMPTS: u32 = 30;
 
 /// Something that Docker has removed.
