@@ -483,6 +483,7 @@ fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody(
             );
             let admission = weave_membership::roster::Statement::Admit {
                 ephemeral: None,
+                grants: Default::default(),
                 key: *key,
                 host: host(real.name, "h1"),
                 admin: false,

@@ -6,6 +6,7 @@ mod disk;
 mod requests;
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -25,6 +26,7 @@ use weave_node::{
 use weave_paths::mtu::Mtu;
 use weave_paths::sleeve::headers::Headers;
 use weave_types::address::Cidr;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
 pub(crate) use containers::{Containers, document};
@@ -78,6 +80,8 @@ pub struct Daemon {
     disk: Disk,
     pub(crate) data_path: DataPath,
     pub(crate) containers: Containers,
+    /// Addresses that each host may use according to this host's kernel; `None` if nothing is checked.
+    pub allowed: Option<Arc<AllowedAddresses>>,
 }
 
 /// State that ends with a process.
@@ -240,6 +244,7 @@ impl World<Daemon> {
                 disk: Disk::default(),
                 data_path: DataPath::default(),
                 containers: Containers::default(),
+                allowed: None,
             });
         }
         world
@@ -477,6 +482,7 @@ impl World<Daemon> {
                 let delay = self.delay(20_000);
                 self.post(node, delay, Event::FoundAttached);
             }
+            Output::AllowedAddresses(allowed) => self.nodes[node].allowed = allowed,
             Output::AddressUse(allowed) => self.nodes[node].containers.allowed = Some(allowed),
             Output::OwnRanges(_) | Output::GivenPeers(_) | Output::Multicast(_) | Output::Unicast(..) => {}
             Output::Renamed => self.fail(&format!(

@@ -325,6 +325,25 @@ impl Allocator {
         merge_adjacent(&self.ring.owned_ranges(self.config.name))
     }
 
+    /// Returns the ranges of all peers with their owners, ascending. Adjacent ranges of one owner are merged.
+    #[must_use]
+    pub fn owned_ranges(&self) -> Vec<(Range, PeerName)> {
+        let mut all: Vec<(Range, PeerName)> = Vec::new();
+        for (range, entry) in self.ring.ranges() {
+            match all.last_mut() {
+                Some((last, owner)) if *owner == entry.peer => last.end = range.end,
+                _ => all.push((range, entry.peer)),
+            }
+        }
+        all
+    }
+
+    /// Returns the allocation range.
+    #[must_use]
+    pub fn allocation_range(&self) -> Cidr {
+        self.config.allocation_range
+    }
+
     /// Returns whether a ring exists.
     #[must_use]
     pub fn has_ring(&self) -> bool {

@@ -58,6 +58,7 @@ pub fn roster_inputs() -> Vec<Vec<u8>> {
             1,
             Statement::Admit {
                 ephemeral: None,
+                grants: Default::default(),
                 key: second,
                 host: applicant(2),
                 admin: true,

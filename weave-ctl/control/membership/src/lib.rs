@@ -23,6 +23,7 @@
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod lease;
+pub mod members;
 pub mod passwords;
 pub mod roster;
 pub mod tls;

@@ -113,6 +113,7 @@ pub mod sanitize;
 pub mod secrets;
 pub mod serial;
 pub(crate) mod short_ids;
+pub mod signing;
 pub(crate) mod sizes;
 pub mod status;
 pub mod summary;

@@ -14,6 +14,7 @@ use weave_mesh::handshake::Features;
 use weave_paths::{PathCommand, PathInput};
 use weave_types::Now;
 use weave_types::address::{Cidr, Range};
+use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
@@ -133,6 +134,9 @@ pub enum Output {
     OwnRanges(Vec<Cidr>),
     /// The addresses that this host may use have changed. The first flush also has this output.
     AddressUse(AddressUse),
+    /// The addresses that each host may use have changed; `None` unless only host keys count. The first flush also has this
+    /// output.
+    AllowedAddresses(Option<Arc<AllowedAddresses>>),
     /// The addresses of the peers that the operator has given have changed.
     GivenPeers(Vec<SocketAddr>),
     /// The multicast groups that the neighbours need have changed.

@@ -12,6 +12,7 @@
 //! ```
 
 mod addresses;
+mod allowed;
 mod events;
 mod identity;
 mod links;

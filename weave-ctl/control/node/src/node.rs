@@ -20,6 +20,7 @@ mod networks;
 mod requests;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -38,6 +39,7 @@ use weave_networks::Registry;
 use weave_paths::{KernelCommand, NewConnection, PathCommand, PathOutput, Paths, SleeveCommand};
 use weave_types::Now;
 use weave_types::address::{Cidr, IpNetwork};
+use weave_types::allowed::AllowedAddresses;
 use weave_types::connection::ConnectionError;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::next_multiple;
@@ -139,6 +141,10 @@ pub struct Node {
     links: Links,
     keyring: Keyring,
     effects: members::Effects,
+    /// Content of the last [`Output::AllowedAddresses`].
+    allowed: Option<Option<Arc<AllowedAddresses>>>,
+    /// Whether the ring, the roster or the named networks have changed since then.
+    is_allowed_stale: bool,
     leases: leases::Leases,
     saving: Saving,
     /// Output that waits for changes of the allocator which are not being saved yet.
@@ -257,6 +263,8 @@ impl Node {
             gossip,
             links: Links::default(),
             effects: members::Effects::default(),
+            allowed: None,
+            is_allowed_stale: true,
             leases: leases::Leases::new(uid),
             saving,
             held: Held::default(),
@@ -434,6 +442,7 @@ impl Node {
             self.settle(time);
         }
         self.commit(time);
+        self.announce_allowed();
         let given = || self.gossip.mesh.target_addresses();
         if given().ne(self.given_peers.iter().copied()) {
             self.given_peers = given().collect();

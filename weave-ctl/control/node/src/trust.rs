@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock};
 pub(crate) use commands::Surroundings;
 pub use commands::TrustRequest;
 use weave_membership::lease;
+use weave_membership::members::Members;
 use weave_membership::roster::{
     Applicant, Credentials, Fingerprint, PublicKey, Purpose, Refusal, Roster, SecretKey, Statement, Terms,
 };
@@ -28,6 +29,7 @@ use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::{Checksum, Reconcile as _, Version};
 use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::Limits;
+use weave_mesh::signing::Keys as _;
 use weave_types::name::PeerName;
 
 /// Name of the mesh channel.
@@ -62,6 +64,8 @@ pub(crate) struct Trust {
     key: HostKey,
     /// Peer name of each connection, with the key that the peer has proved.
     neighbours: BTreeMap<ConnId, (PeerName, Option<PublicKey>)>,
+    /// Index of the roster, as of [`Self::take_changed`].
+    members: Option<Arc<Members>>,
     /// Checksum of the roster; empty after each change.
     checksum: OnceLock<Checksum>,
     /// Keys for [`RecordSet::unannounced`].
@@ -92,6 +96,7 @@ impl Trust {
             own,
             key,
             neighbours: BTreeMap::new(),
+            members: None,
             checksum: OnceLock::new(),
             unannounced: Keys::new(),
             unsent: Keys::new(),
@@ -138,6 +143,11 @@ impl Trust {
     pub(crate) fn locked(&self) -> Option<&Roster> {
         let credentials = self.credentials().filter(|credentials| credentials.is_locked());
         credentials.map(|credentials| &credentials.roster)
+    }
+
+    /// Returns the members, if only keys count.
+    pub(crate) fn locked_members(&self) -> Option<&Arc<Members>> {
+        self.members.as_ref().filter(|members| members.is_locked())
     }
 
     /// Takes a later roster. Returns the keys of the new records.
@@ -196,8 +206,8 @@ impl Trust {
         std::mem::take(&mut self.lease_messages)
     }
 
-    /// Returns the credentials after a change of the roster, and broadcasts the records that others lack.
-    pub(crate) fn take_changed(&mut self, out: &mut dyn ChannelContext) -> Option<Arc<Credentials>> {
+    /// Returns the members after a change of the roster, and broadcasts the records that others lack.
+    pub(crate) fn take_changed(&mut self, out: &mut dyn ChannelContext) -> Option<Arc<Members>> {
         if let Some(ours) = self.credentials()
             && let Some(seen) = ours.roster.confirmation(ours.key.public())
         {
@@ -206,7 +216,8 @@ impl Trust {
         let unsent = std::mem::take(&mut self.unsent);
         self.broadcast(out, unsent);
         self.is_changed = false;
-        self.credentials().cloned()
+        self.members = self.credentials().cloned().map(Members::new).map(Arc::new);
+        self.members.clone()
     }
 
     pub(crate) fn is_changed(&self) -> bool {
@@ -323,6 +334,7 @@ impl Trust {
                 serial: ours.roster.next_serial(ours.key.public()).max(now.unsigned_abs()),
                 absence,
             }),
+            grants: invitation.grants.clone(),
         };
         if !self.sign(&admission) {
             return Err(Refusal::Unacceptable);

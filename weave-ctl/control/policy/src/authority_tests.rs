@@ -35,6 +35,7 @@ fn roster(is_locked: bool) -> Roster {
             Purpose::Roster,
             &Statement::Admit {
                 ephemeral: None,
+                grants: Default::default(),
                 key: secret(number).public(),
                 host: host(number),
                 admin: false,
@@ -193,6 +194,7 @@ fn an_answer_to_a_revocation_removes_no_policy() {
             0,
             Statement::Admit {
                 ephemeral: None,
+                grants: Default::default(),
                 key,
                 host,
                 admin: true,

@@ -1,6 +1,7 @@
 //! Types shared by all crates of weave: peer names, addresses, subnets, and formatting of sizes and times.
 
 pub mod address;
+pub mod allowed;
 pub mod calendar;
 pub mod connection;
 pub mod fallback;

@@ -91,6 +91,8 @@ pub enum Purpose {
     Lease,
     /// Question whether a revocation is in force, or its answer.
     Confirmation,
+    /// Record about the allocation range: a delegation, or a host's count of used addresses.
+    Addresses,
 }
 
 impl Purpose {
@@ -103,6 +105,7 @@ impl Purpose {
             Self::Indirect => "distant",
             Self::Lease => "lease",
             Self::Confirmation => "confirmation",
+            Self::Addresses => "addresses",
         };
         format!("weave {name}\n{signed}")
     }
@@ -113,9 +116,16 @@ impl Purpose {
         let (signed, signature) = line.strip_suffix("\"}")?.rsplit_once(SIGNATURE)?;
         let key: PublicKey = signed.strip_suffix('"')?.rsplit_once(SIGNER)?.1.parse().ok()?;
         let signature: Hex<64> = signature.parse().ok()?;
-        let verified =
-            UnparsedPublicKey::new(&ED25519, key.0).verify(self.message(signed).as_bytes(), &signature.0);
-        verified.ok().map(|()| key)
+        key.verifies(self.message(signed).as_bytes(), &signature.0)
+            .then_some(key)
+    }
+}
+
+impl PublicKey {
+    pub(crate) fn verifies(&self, message: &[u8], signature: &[u8; 64]) -> bool {
+        UnparsedPublicKey::new(&ED25519, self.0)
+            .verify(message, signature)
+            .is_ok()
     }
 }
 
@@ -172,8 +182,13 @@ impl SecretKey {
         let mut signed = serde_json::to_string(value).unwrap_or_default();
         signed.pop();
         signed += &format!("{SIGNER}{}\"", self.public);
-        let signature = key_pair(&self.seed).sign(purpose.message(&signed).as_bytes());
-        format!("{signed}{SIGNATURE}{}\"}}", HEXLOWER.encode(signature.as_ref()))
+        let signature = Hex(self.sign_bytes(purpose.message(&signed).as_bytes()));
+        format!("{signed}{SIGNATURE}{signature}\"}}")
+    }
+
+    pub(crate) fn sign_bytes(&self, message: &[u8]) -> [u8; 64] {
+        let signature = key_pair(&self.seed).sign(message);
+        signature.as_ref().try_into().unwrap_or([0; 64])
     }
 }
 

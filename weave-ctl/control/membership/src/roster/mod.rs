@@ -2,6 +2,7 @@
 //! them (wire.md 13). The result depends on the set of records alone, not on their order or on any clock.
 
 mod ephemeral;
+mod grants;
 mod key;
 pub mod revocation;
 pub mod setting;
@@ -13,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub use ephemeral::{Lease, Terms};
+pub use grants::Grants;
 pub use key::{Digest, Fingerprint, Hex, PublicKey, Purpose, SecretKey};
 use serde::{Deserialize, Serialize};
 use weave_types::name::PeerName;
@@ -56,6 +58,14 @@ pub enum Statement {
         token: Option<Fingerprint>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ephemeral: Option<Terms>,
+        #[serde(default, skip_serializing_if = "Grants::is_default")]
+        grants: Grants,
+    },
+    /// Replaces the scope and the grants of a host. The highest `serial` counts.
+    Grant {
+        key: PublicKey,
+        serial: u64,
+        grants: Grants,
     },
     /// Removes the signer's admissions of ephemeral hosts with numbers below `below`, unless they are in `except`.
     Expire { below: u64, except: BTreeSet<u64> },
@@ -78,6 +88,7 @@ impl Statement {
             admin: false,
             token: None,
             ephemeral: None,
+            grants: Grants::default(),
         }
     }
 
@@ -90,6 +101,7 @@ impl Statement {
             admin: true,
             token: None,
             ephemeral: None,
+            grants: Grants::default(),
         }
     }
 }
@@ -158,6 +170,7 @@ pub struct Host {
     pub role: Role,
     /// `None` for a permanent host.
     pub lease: Option<Lease>,
+    pub grants: Grants,
 }
 
 impl Host {
@@ -356,10 +369,17 @@ impl Roster {
         let mut hosts = BTreeMap::new();
         let mut is_locked = false;
         let mut kept_at_lock = BTreeSet::new();
+        let mut latest_grants = BTreeMap::new();
         for (position, record) in valid.iter().chain(sorted.iter()).enumerate() {
             let counts = position < valid.len();
             match &record.statement {
-                Statement::Admit { key, host, admin, .. } => {
+                Statement::Admit {
+                    key,
+                    host,
+                    admin,
+                    grants,
+                    ..
+                } => {
                     let role = match (counts, admin) {
                         _ if revocations.of.contains_key(key) => Role::Revoked,
                         (true, true) => Role::Admin,
@@ -373,6 +393,7 @@ impl Roster {
                         nickname,
                         role,
                         lease,
+                        grants: grants.clone(),
                     });
                     host.lease = host.lease.max(lease);
                     host.role = host.role.max(role);
@@ -384,10 +405,19 @@ impl Roster {
                         kept_at_lock.extend(keeps.iter());
                     }
                 }
+                Statement::Grant { key, serial, grants } if counts => {
+                    latest_grants.insert((*key, *serial, record.digest), grants);
+                }
                 Statement::Create
+                | Statement::Grant { .. }
                 | Statement::Expire { .. }
                 | Statement::Revoke { .. }
                 | Statement::Seen { .. } => {}
+            }
+        }
+        for ((key, ..), grants) in latest_grants {
+            if let Some(host) = hosts.get_mut(&key) {
+                host.grants = grants.clone();
             }
         }
         let contested = revocations.of.keys().filter(|key| !sure.of.contains_key(key));
@@ -555,6 +585,16 @@ impl Roster {
     #[must_use]
     pub fn is_by_admin(&self, signer: PublicKey, line: Digest) -> bool {
         self.admins.contains(&signer) && self.revocations.spare(signer, line)
+    }
+
+    /// Returns whether a line was signed by a member or an admin: by a present one, or by a revoked one before its revocation.
+    #[must_use]
+    pub fn is_by_member(&self, signer: PublicKey, line: Digest) -> bool {
+        let is_admitted = self
+            .hosts
+            .get(&signer)
+            .is_some_and(|host| host.role != Role::Void);
+        is_admitted && self.revocations.spare(signer, line)
     }
 
     /// Returns whether a record of network policy was in force when the cluster was locked.

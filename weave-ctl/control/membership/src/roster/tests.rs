@@ -28,6 +28,7 @@ fn admit(by: u8, number: u8, admin: bool) -> String {
         Purpose::Roster,
         &Statement::Admit {
             ephemeral: None,
+            grants: Default::default(),
             key: key(number),
             host: host(number),
             admin,
@@ -285,6 +286,7 @@ fn the_roster_counts_the_uses_of_a_token_and_a_revocation_ends_it() {
     let id = key(9).fingerprint();
     let invitation = |uses| Invitation {
         absence: None,
+        grants: Default::default(),
         id,
         uses,
         expires: 1,
@@ -292,6 +294,7 @@ fn the_roster_counts_the_uses_of_a_token_and_a_revocation_ends_it() {
     };
     let used = Statement::Admit {
         ephemeral: None,
+        grants: Default::default(),
         key: key(5),
         host: host(5),
         admin: false,
@@ -352,6 +355,7 @@ fn a_token_is_refused_unless_it_is_complete() {
 fn ended_invitations_make_room_and_valid_ones_do_not() {
     let new = |expires| Invitation {
         absence: None,
+        grants: Default::default(),
         id: key(1).fingerprint(),
         uses: 1,
         expires,

@@ -6,7 +6,7 @@ use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
 
 use super::setting::Setting;
-use super::{Fingerprint, Hex, Refusal, Role, Roster};
+use super::{Fingerprint, Grants, Hex, Refusal, Role, Roster};
 
 /// Beginning of every token.
 pub const TOKEN_PREFIX: &str = "WEAVE1-";
@@ -119,6 +119,9 @@ pub struct Invitation {
     /// Absence after which the hosts are removed, in seconds; `None` for permanent hosts. A removed host frees its use.
     #[serde(default)]
     pub absence: Option<u32>,
+    /// Scope and grants with which the hosts are admitted.
+    #[serde(default)]
+    pub grants: Grants,
 }
 
 impl Invitation {

@@ -34,6 +34,7 @@ impl Node {
             addresses.and_then(Addresses::take_changes)
         };
         if changes.is_some() {
+            self.is_allowed_stale = true;
             self.gossip.parts.policy.ring_changed();
             self.addresses_changed(time);
         }

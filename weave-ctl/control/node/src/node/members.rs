@@ -1,6 +1,7 @@
 //! Effects of the roster on the other parts: connections, next hops, network policy, addresses and the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use weave_ipam::IfReachable;
@@ -13,6 +14,7 @@ use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 
 use super::Node;
+use crate::allowed::Sources;
 use crate::saving::{TargetChange, Then};
 use crate::{ConnectionCommand, Output, Reply, RequestError, RequestId, Save, Time};
 
@@ -83,8 +85,10 @@ impl Node {
     /// Applies a change of the roster, and saves the credentials. Nothing but answers waits for the disk.
     pub(super) fn follow_roster(&mut self, time: Time) {
         if self.gossip.parts.trust.is_changed()
-            && let Some(credentials) = self.gossip.trust(time, |trust, out| trust.take_changed(out))
+            && let Some(members) = self.gossip.trust(time, |trust, out| trust.take_changed(out))
         {
+            let credentials = Arc::clone(members.credentials());
+            self.is_allowed_stale = true;
             if credentials.own().is_some() {
                 self.gossip.mesh.bind_name();
                 self.update_claim();
@@ -116,6 +120,27 @@ impl Node {
             let waiting = std::mem::take(&mut self.effects.waiting);
             self.saving
                 .start(Save::Credentials(credentials), Then::Credentials(waiting));
+        }
+    }
+
+    /// Outputs the addresses that each host may use, if they have changed.
+    pub(super) fn announce_allowed(&mut self) {
+        if !std::mem::take(&mut self.is_allowed_stale) {
+            return;
+        }
+        let networks = self.networks();
+        let allowed = self.gossip.parts.trust.locked_members().map(|members| {
+            let sources = Sources {
+                members,
+                allocator: self.allocator(),
+                networks: &networks,
+                ipv6: self.config.ipv6,
+            };
+            Arc::new(sources.derive())
+        });
+        if self.allowed.as_ref() != Some(&allowed) {
+            self.allowed = Some(allowed.clone());
+            self.out.push(Output::AllowedAddresses(allowed));
         }
     }
 

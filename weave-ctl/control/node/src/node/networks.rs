@@ -109,7 +109,10 @@ impl Node {
             return;
         };
         addresses.allocator_mut().set_network_half(registry.used_half());
-        self.out.extend(registry.take_table().map(Output::Networks));
+        if let Some(table) = registry.take_table() {
+            self.is_allowed_stale = true;
+            self.out.push(Output::Networks(table));
+        }
         for (peer, record) in registry.take_unsaved() {
             let value = record.and_then(|record| serde_json::to_value(record).ok());
             self.saving.update([(format!("{PREFIX}{peer}"), value)]);

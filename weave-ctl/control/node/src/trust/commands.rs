@@ -163,6 +163,7 @@ impl Trust {
                     expires,
                     is_admin,
                     absence,
+                    grants: Default::default(),
                 };
                 let is_added = self
                     .change()

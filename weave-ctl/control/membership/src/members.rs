@@ -1,0 +1,90 @@
+//! The members of a cluster with host keys, by peer name. Other parts of the control plane ask here who has signed a record,
+//! and what that host may do.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use weave_mesh::signing::{Keys, Signature, Subject};
+use weave_types::name::PeerName;
+
+use crate::roster::{Credentials, Host, PublicKey, Role, Roster};
+
+/// Credentials of this host, with an index of the members.
+#[derive(Debug)]
+pub struct Members {
+    credentials: Arc<Credentials>,
+    /// Two admins that admit hosts at the same time can give two keys one name.
+    keys: BTreeMap<PeerName, Vec<PublicKey>>,
+}
+
+impl Members {
+    /// Builds the index.
+    #[must_use]
+    pub fn new(credentials: Arc<Credentials>) -> Self {
+        let mut keys = BTreeMap::<_, Vec<_>>::new();
+        for (key, host) in credentials.roster.hosts() {
+            if host.is_member() {
+                keys.entry(host.name).or_default().push(*key);
+            }
+        }
+        Self { credentials, keys }
+    }
+
+    /// Returns this host's key and the roster.
+    #[must_use]
+    pub fn credentials(&self) -> &Arc<Credentials> {
+        &self.credentials
+    }
+
+    /// Returns the roster.
+    #[must_use]
+    pub fn roster(&self) -> &Roster {
+        &self.credentials.roster
+    }
+
+    /// Returns the member or admin with this name.
+    #[must_use]
+    pub fn get(&self, peer: PeerName) -> Option<&Host> {
+        self.roster().member(*self.keys.get(&peer)?.first()?)
+    }
+
+    /// Returns all members and admins.
+    pub fn all(&self) -> impl Iterator<Item = &Host> {
+        self.keys.keys().filter_map(|peer| self.get(*peer))
+    }
+}
+
+fn message(subject: Subject, bytes: &[u8]) -> Vec<u8> {
+    let name = match subject {
+        Subject::Topology => "topology",
+        Subject::Unicast => "unicast",
+        Subject::Name => "name",
+        Subject::Networks => "networks",
+        Subject::Multicast => "multicast",
+    };
+    [b"weave ", name.as_bytes(), b"\n", bytes].concat()
+}
+
+impl Keys for Members {
+    fn is_locked(&self) -> bool {
+        self.credentials.is_locked()
+    }
+
+    fn is_member(&self, peer: PeerName) -> bool {
+        self.keys.contains_key(&peer)
+    }
+
+    fn is_admin(&self, peer: PeerName) -> bool {
+        self.get(peer).is_some_and(|host| host.role == Role::Admin)
+    }
+
+    fn sign(&self, subject: Subject, bytes: &[u8]) -> Signature {
+        Signature(self.credentials.key.sign_bytes(&message(subject, bytes)))
+    }
+
+    fn is_signed_by(&self, peer: PeerName, subject: Subject, bytes: &[u8], signature: &Signature) -> bool {
+        let message = message(subject, bytes);
+        let mut keys = self.keys.get(&peer).into_iter().flatten();
+        keys.any(|key| key.verifies(&message, &signature.0))
+    }
+}

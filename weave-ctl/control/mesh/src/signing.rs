@@ -1,0 +1,70 @@
+//! Signatures of records and unicasts in a cluster with host keys (wire.md 13.10). The mesh and its channels say what is
+//! signed; `weave-membership` has the keys.
+
+use std::fmt::Debug;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use weave_types::name::PeerName;
+
+/// Ed25519 signature (RFC 8032). In JSON it is a text of hexadecimal digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Signature(pub [u8; Self::SIZE]);
+
+impl Signature {
+    /// Length of a signature, in bytes.
+    pub const SIZE: usize = 64;
+}
+
+impl Serialize for Signature {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&data_encoding::HEXLOWER.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Signature {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let bytes = data_encoding::HEXLOWER
+            .decode(text.as_bytes())
+            .unwrap_or_default();
+        let bytes = bytes
+            .try_into()
+            .map_err(|_| serde::de::Error::custom("not a signature"))?;
+        Ok(Self(bytes))
+    }
+}
+
+/// Kind of signed bytes. It is signed too, so that no signature is valid for another kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Subject {
+    /// Record of the topology.
+    Topology,
+    /// Unicast that other peers relay.
+    Unicast,
+    /// DNS entry.
+    Name,
+    /// Record of a host's named networks.
+    Networks,
+    /// Record of a host's multicast groups.
+    Multicast,
+}
+
+/// Key of this host, and those of the members.
+pub trait Keys: Debug + Send + Sync {
+    /// Returns whether only signed records count. Hosts sign before that, so that the lock interrupts nothing.
+    fn is_locked(&self) -> bool;
+    /// Returns whether a member or an admin has this name.
+    fn is_member(&self, peer: PeerName) -> bool;
+    /// Returns whether an admin has this name.
+    fn is_admin(&self, peer: PeerName) -> bool;
+    /// Signs bytes with this host's key.
+    fn sign(&self, subject: Subject, bytes: &[u8]) -> Signature;
+    /// Returns whether the member with this name has signed the bytes.
+    fn is_signed_by(&self, peer: PeerName, subject: Subject, bytes: &[u8], signature: &Signature) -> bool;
+
+    /// Returns whether bytes count as those of a peer: before the lock always, and then only with its signature.
+    fn accepts(&self, peer: PeerName, subject: Subject, bytes: &[u8], signature: Option<&Signature>) -> bool {
+        !self.is_locked()
+            || signature.is_some_and(|signature| self.is_signed_by(peer, subject, bytes, signature))
+    }
+}

@@ -1,0 +1,114 @@
+//! The addresses that each host may use in a cluster with host keys, like WireGuard's allowed IPs (wire.md 13.11).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+use crate::address::{Cidr, IpNetwork};
+use crate::name::PeerName;
+
+/// Allowed addresses of all hosts, including this one. All prefixes are without host bits.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AllowedAddresses {
+    /// Owner of each part of the allocation range, and of the IPv6 addresses that the part implies. The prefixes are disjoint,
+    /// and need not cover the range.
+    pub owners: BTreeMap<IpNetwork, PeerName>,
+    /// Further prefixes that an admin has granted. Several hosts may have the same one, and it may have an owner too. A grant
+    /// that is wider than the allocation range is listed without that range.
+    pub grants: BTreeSet<(PeerName, IpNetwork)>,
+    /// Broadcast addresses of the subnets that this host uses, or was granted.
+    pub broadcasts: BTreeSet<Ipv4Addr>,
+    /// Prefixes of the named networks that are outside a host's scope. It gets no floods with a source address in them.
+    pub hidden: BTreeSet<(PeerName, IpNetwork)>,
+}
+
+impl AllowedAddresses {
+    /// Returns the host from whose part of the allocation range an address is.
+    #[must_use]
+    pub fn owner(&self, address: IpAddr) -> Option<PeerName> {
+        let (prefix, owner) = self.owners.range(..=IpNetwork::from(address)).next_back()?;
+        prefix.contains(address).then_some(*owner)
+    }
+
+    /// Returns whether an admin has granted an address to a host.
+    #[must_use]
+    pub fn is_granted(&self, host: PeerName, address: IpAddr) -> bool {
+        prefixes_of(&self.grants, host).any(|prefix| prefix.contains(address))
+    }
+
+    /// Returns whether a host may send from an address, and receive for it.
+    #[must_use]
+    pub fn allows(&self, host: PeerName, address: IpAddr) -> bool {
+        self.owner(address) == Some(host) || self.is_granted(host, address)
+    }
+
+    /// Returns whether floods from an address are kept from a host.
+    #[must_use]
+    pub fn is_hidden(&self, host: PeerName, source: IpAddr) -> bool {
+        prefixes_of(&self.hidden, host).any(|prefix| prefix.contains(source))
+    }
+}
+
+fn prefixes_of(all: &BTreeSet<(PeerName, IpNetwork)>, host: PeerName) -> impl Iterator<Item = &IpNetwork> {
+    let lowest = IpNetwork::from(Cidr {
+        addr: 0,
+        prefix_len: 0,
+    });
+    let from = all.range((host, lowest)..);
+    from.map_while(move |(other, prefix)| (*other == host).then_some(prefix))
+}
+
+/// Returns the fewest prefixes that cover `prefix` without `hole`. A prefix that does not strictly contain the hole is
+/// returned as it is.
+#[must_use]
+pub fn without(prefix: IpNetwork, hole: IpNetwork) -> Vec<IpNetwork> {
+    if prefix.prefix() >= hole.prefix() || !prefix.contains(hole.ip()) {
+        return vec![prefix];
+    }
+    // On the way down to the hole, each step leaves out the other half.
+    let other_half = |length: u8| {
+        let flipped: IpAddr = match hole.ip() {
+            IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() ^ 1 << (32 - length)).into(),
+            IpAddr::V6(ip) => std::net::Ipv6Addr::from_bits(ip.to_bits() ^ 1 << (128 - length)).into(),
+        };
+        let half = IpNetwork::new(flipped, length).ok()?;
+        IpNetwork::new(half.network(), length).ok()
+    };
+    (prefix.prefix() + 1..=hole.prefix())
+        .filter_map(other_half)
+        .collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    fn prefix(text: &str) -> IpNetwork {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn a_host_has_its_own_addresses_and_its_grants() {
+        let [one, two] = [1, 2].map(|number| PeerName::from_u64(number).unwrap());
+        let range = prefix("10.32.0.0/12");
+        let everything = without(prefix("0.0.0.0/0"), range);
+        assert_eq!(everything.len(), 12);
+        let allowed = AllowedAddresses {
+            owners: [(prefix("10.32.0.0/24"), one), (prefix("fd00::/120"), one)].into(),
+            grants: everything.into_iter().map(|part| (two, part)).collect(),
+            ..AllowedAddresses::default()
+        };
+        for (address, hosts) in [
+            ("10.32.0.0", [true, false]),
+            ("10.32.0.255", [true, false]),
+            ("10.32.1.0", [false, false]),
+            ("10.48.0.0", [false, true]),
+            ("1.1.1.1", [false, true]),
+            ("fd00::5", [true, false]),
+            ("fd00::100", [false, false]),
+        ] {
+            let found = [one, two].map(|host| allowed.allows(host, address.parse().unwrap()));
+            assert_eq!(found, hosts, "{address}");
+        }
+    }
+}
