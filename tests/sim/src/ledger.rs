@@ -42,6 +42,8 @@ pub enum ClientRequest {
     SaveDocument(String, Option<u16>),
     /// Admit this container at the port with this interface index.
     Admit(String, u32),
+    /// Prepare this address for the bridge. It may be refused.
+    Expose(Address),
     /// Execute this command about host keys, given as JSON. It may be refused.
     Trust(String),
     /// Ask for confirmations of the revocation of this key.
@@ -104,6 +106,8 @@ pub struct Ledger {
     pub unconfirmed: Option<Vec<String>>,
     /// Number of admitted containers.
     pub admitted: u64,
+    /// Warnings with which the latest container was admitted.
+    pub warnings: Vec<String>,
     /// Longest time until an answer.
     pub longest: Duration,
 }

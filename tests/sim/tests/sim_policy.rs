@@ -1,14 +1,16 @@
-//! Simulation of the wait for other hosts when a container is attached (control.md 6.4).
+//! Simulation of the wait for other hosts when a container is attached, and of reused addresses (control.md 6.4).
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use weave_ipam::mode::InitMode;
 use weave_policy::gossip::CHANNEL;
-use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name};
+use weave_sim::{ClientRequest, Daemon, Launch, Settings, Stall, World, name};
 use weave_types::address::Address;
 
 const HOSTS: usize = 6;
+/// Host of the server.
+const SERVER: usize = 1;
 /// Tag of a unicast (wire.md 4.1).
 const UNICAST: u8 = 5;
 
@@ -16,9 +18,8 @@ fn address(number: u8) -> Address {
     Ipv4Addr::new(10, 32, 0, number).into()
 }
 
-/// Starts a cluster with a default denial, and with a server on host 1 that only `client` may reach. The last host has no
-/// container.
-fn cluster(seed: u64) -> World<Daemon> {
+/// Starts a cluster with these documents. The last host has no container.
+fn cluster(seed: u64, documents: &[&str]) -> World<Daemon> {
     let settings = Settings {
         seed,
         peers: HOSTS,
@@ -39,8 +40,8 @@ fn cluster(seed: u64) -> World<Daemon> {
     for (node, container) in [(1, "server"), (2, "other"), (3, "other"), (4, "other")] {
         world.attach(node, container, address(node as u8));
     }
-    for document in ["everyone", "server-from-client"] {
-        world.send_request(0, ClientRequest::Document(document.to_owned(), Some(80)));
+    for document in documents {
+        world.send_request(0, ClientRequest::Document((*document).to_owned(), Some(80)));
     }
     world.run(15);
     world
@@ -72,15 +73,121 @@ fn attach(world: &mut World<Daemon>, container: &str, addr: Address) -> u64 {
 #[test]
 fn a_new_container_waits_only_for_hosts_whose_rules_can_select_it() {
     for seed in 0..3 {
-        let mut world = cluster(seed);
+        let mut world = cluster(seed, &["everyone", "server-from-client"]);
         assert_eq!(attach(&mut world, "stranger", address(10)), 0);
         assert_eq!(attach(&mut world, "client", address(11)), 1);
 
-        // All hosts with rules must forget the last holder of an address, unless they have had the time.
-        world.send_request(0, ClientRequest::Release("client".to_owned()));
-        assert_eq!(attach(&mut world, "heir", address(11)), 4);
-        world.send_request(0, ClientRequest::Release("heir".to_owned()));
-        world.run(5);
+        // Only the server's host must forget the client, however long ago that has ended.
+        release(&mut world, 0, "client");
+        world.run(60);
+        assert_eq!(attach(&mut world, "heir", address(11)), 1);
+        release(&mut world, 0, "heir");
         assert_eq!(attach(&mut world, "late", address(11)), 0);
     }
+}
+
+fn release(world: &mut World<Daemon>, node: usize, container: &str) {
+    world.send_request(node, ClientRequest::Release(container.to_owned()));
+}
+
+/// Returns a cluster in which the server's host has stopped listening while `client` ran on host `node`, and has ended since.
+fn with_stale_host(seed: u64, node: usize) -> World<Daemon> {
+    let mut world = cluster(seed, &["server-from-client", "other-from-nobody"]);
+    world.attach(5, "bystander", address(5));
+    world.attach(node, "client", address(11));
+    world.run(5);
+    world.stall(SERVER, Stall::Busy);
+    release(&mut world, node, "client");
+    world
+}
+
+/// Attaches a container with the client's address on host 0. Returns the warnings.
+fn succeed_client(world: &mut World<Daemon>, container: &str) -> Vec<String> {
+    world.attach(0, container, address(11));
+    world.run_until("the answer", 5, |world| world.ledger.all_answered());
+    world.ledger.warnings.clone()
+}
+
+/// Returns whether host 0 lets the holder of the client's address connect to the container of a host.
+fn may_send(world: &World<Daemon>, node: usize) -> bool {
+    world.enforced_egress(0, [address(11), address(node as u8)], 80)
+}
+
+fn check_quarantine_ends(world: &mut World<Daemon>) {
+    assert_eq!(world.enforced_holder(SERVER, address(11)), Some("client"));
+    assert!(!may_send(world, SERVER) && may_send(world, 5), "{}", world.replay);
+    world.resume(SERVER);
+    world.run_until("the end of the quarantine", 120, |world| {
+        may_send(world, SERVER).then_some(()).ok_or(String::new())
+    });
+    assert_ne!(world.enforced_holder(SERVER, address(11)), Some("client"));
+}
+
+#[test]
+fn a_reused_address_reaches_no_host_that_believes_its_former_holder() {
+    // The client has run on the same host or on another, shortly or long before.
+    for (seed, (node, pause)) in (0..).zip([(0, 0), (0, 300), (2, 1), (2, 300)]) {
+        let mut world = with_stale_host(seed, node);
+        world.run(pause);
+        let warnings = succeed_client(&mut world, "guest");
+        assert!(warnings.concat().contains("earlier holder"), "{warnings:?}");
+        // The next holder inherits the quarantine.
+        release(&mut world, 0, "guest");
+        succeed_client(&mut world, "second");
+        world.run(100);
+        check_quarantine_ends(&mut world);
+    }
+}
+
+#[test]
+fn a_restart_forgets_neither_former_holders_nor_quarantines() {
+    let restart = |world: &mut World<Daemon>| {
+        world.run(2);
+        world.crash(0);
+        world.launch(0, &[2]);
+        world.run(10);
+    };
+    for node in [0, 2] {
+        let mut world = with_stale_host(0, node);
+        restart(&mut world);
+        succeed_client(&mut world, "guest");
+        assert!(!may_send(&world, SERVER));
+        restart(&mut world);
+        check_quarantine_ends(&mut world);
+    }
+}
+
+#[test]
+fn an_equal_identity_needs_no_confirmation() {
+    let mut world = with_stale_host(0, 0);
+    world.run(5);
+    succeed_client(&mut world, "client");
+    assert!(may_send(&world, SERVER));
+}
+
+#[test]
+fn a_removed_host_ends_its_quarantines() {
+    let mut world = with_stale_host(0, 0);
+    succeed_client(&mut world, "guest");
+    world.crash(SERVER);
+    world.run(120);
+    assert!(!may_send(&world, SERVER));
+    world.send_request(0, ClientRequest::Remove(SERVER));
+    world.run_until("the end of the quarantine", 120, |world| {
+        may_send(world, SERVER).then_some(()).ok_or(String::new())
+    });
+}
+
+#[test]
+fn the_bridge_gets_no_address_that_a_host_attributes_to_a_container() {
+    let mut world = with_stale_host(0, 0);
+    let expose = |world: &mut World<Daemon>| {
+        world.send_request(0, ClientRequest::Expose(address(11)));
+        world.run_until("the answer", 5, |world| world.ledger.all_answered());
+        std::mem::take(&mut world.ledger.refused) == 0
+    };
+    assert!(!expose(&mut world));
+    world.resume(SERVER);
+    assert!(expose(&mut world));
+    assert_eq!(world.enforced_holder(SERVER, address(11)), None);
 }

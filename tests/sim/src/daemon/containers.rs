@@ -6,11 +6,15 @@ use std::sync::Arc;
 
 use rand::RngExt;
 use serde_json::json;
+use weave_common::policy::TCP;
 use weave_node::policy::{
     Directory, Enforcement, PolicyInput, PolicyOutput, PortChange, PortInfo, Sender, Snapshot,
 };
 use weave_node::{AddressUse, Input};
+use weave_policy::Direction;
 use weave_policy::document::Document;
+use weave_policy::explain::objection;
+use weave_policy::workload::Port;
 use weave_types::address::{Address, Cidr};
 
 use super::{Daemon, Event};
@@ -117,6 +121,18 @@ impl World<Daemon> {
     pub fn enforced_holder(&self, node: usize, addr: Address) -> Option<&str> {
         let world = self.nodes[node].containers.enforced.as_ref()?;
         Some(&world.workload(Ipv4Addr::from(addr).into())?.name)
+    }
+
+    /// Returns whether the egress rules in the kernel of its host let `client` connect to a TCP port of `server`.
+    #[must_use]
+    pub fn enforced_egress(&self, node: usize, [client, server]: [Address; 2], number: u16) -> bool {
+        let ends = [client, server].map(|addr| Ipv4Addr::from(addr).into());
+        let port = Port {
+            protocol: TCP,
+            number,
+        };
+        let enforced = self.nodes[node].containers.enforced.as_ref();
+        enforced.is_none_or(|world| objection(world, Direction::Egress, ends, port).is_none())
     }
 
     /// Deletes the port of a container, if it has one.

@@ -1,5 +1,6 @@
 //! Requests of simulated clients, and the checks of their answers.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -90,6 +91,9 @@ impl World<Daemon> {
             ClientRequest::SaveDocument(..) => Request::Flush,
             ClientRequest::Trust(json) => Request::Trust(serde_json::from_str(&json).unwrap()),
             ClientRequest::Confirmations(key) => Request::Confirmations(key),
+            ClientRequest::Expose(addr) => {
+                Request::Policy(PolicyRequest::TakeForHost(vec![Ipv4Addr::from(addr).into()]))
+            }
             ClientRequest::Report => Request::Report(Detail::All),
             ClientRequest::Admit(name, ifindex) => {
                 let workload = Workload {
@@ -145,11 +149,14 @@ impl World<Daemon> {
             (ClientRequest::AllocateEarly(owner), Ok(Reply::Address(cidr))) => {
                 next = Some(ClientRequest::Confirm(owner, cidr.addr));
             }
-            (ClientRequest::Claim(..), Err(RequestError::BadRequest(_))) => self.ledger.refused += 1,
+            (ClientRequest::Claim(..) | ClientRequest::Expose(_), Err(RequestError::BadRequest(_))) => {
+                self.ledger.refused += 1
+            }
             // The owner may have had no addresses.
             (ClientRequest::Release(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
             (
                 ClientRequest::Depart
+                | ClientRequest::Expose(_)
                 | ClientRequest::Leave
                 | ClientRequest::Remove(_)
                 | ClientRequest::Connect(_),
@@ -189,7 +196,8 @@ impl World<Daemon> {
                 }
                 self.ledger.documents.insert(name, (node, Some(edition)));
             }
-            (ClientRequest::Admit(id, ifindex), Ok(_)) => {
+            (ClientRequest::Admit(id, ifindex), Ok(Reply::Warnings(warnings))) => {
+                self.ledger.warnings = warnings;
                 self.check_admitted(node, &id, ifindex)?;
                 self.ledger.admitted += 1;
             }

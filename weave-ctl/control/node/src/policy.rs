@@ -10,12 +10,14 @@
 //! - Other hosts get receipts only after the attempt that covers their records, together with its outcome.
 
 mod events;
+mod history;
 mod members;
 mod ports;
+mod reuse;
 mod status;
 mod waiting;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,10 +44,12 @@ pub use events::{
     Directory, Enforcement, Labelling, PolicyInput, PolicyOutput, PolicyRequest, PolicyView, PortChange,
     Snapshot,
 };
+use history::History;
 use members::Members;
 use ports::Ports;
 pub use ports::{FreeSources, PortInfo, Sender};
-use waiting::Waiter;
+use reuse::Quarantined;
+use waiting::{Subject, Waiter};
 
 use crate::{InvalidValue, Output, Reply, RequestError, RequestId, Saved, Time, Updates};
 
@@ -105,6 +109,16 @@ impl Context<'_> {
         let ring = self.allocator.map(Allocator::ring);
         ring.map(|ring| ring.owners()).unwrap_or_default()
     }
+
+    /// Returns the nickname of a host, or its peer name while it is absent.
+    fn nickname(&self, host: PeerName) -> String {
+        let peer = self.mesh.peer(host);
+        peer.map_or_else(|| host.to_string(), |peer| peer.nickname.clone())
+    }
+
+    fn can_confirm(&self, host: PeerName) -> bool {
+        self.mesh.peer(host).is_some() && !self.mesh.is_weave_net(host)
+    }
 }
 
 /// Attempt to enforce one revision of the policy.
@@ -113,6 +127,7 @@ struct Attempt {
     revision: u64,
     at: Now,
     world: Arc<World>,
+    quarantined: Quarantined,
     result: Enforcement,
 }
 
@@ -140,8 +155,9 @@ pub(crate) struct Policy {
     /// Time at which the wait for a neighbour's documents ends; `None` while the node starts.
     known_from: Option<Now>,
     waiters: Vec<Waiter>,
-    /// Time at which an address has lost its container, while other hosts may not know that yet.
-    vacated: BTreeMap<IpAddr, Now>,
+    history: History,
+    /// Snapshot up to which the history knows the containers that have ended.
+    earlier: Arc<World>,
     /// Changes that are not queued for the disk yet. While no policy exists they wait for the next tick, so that saving
     /// them does not slow down the attaching of containers.
     unsaved: Updates,
@@ -176,16 +192,15 @@ impl Policy {
             is_enabled: config.is_enabled,
             ..Enforcement::default()
         };
+        let cluster = Cluster::restore(objects.values().filter(|_| config.is_kubernetes));
         Ok(Self {
+            history: History::restore(saved)?,
+            earlier: reuse::saved_holders(&cluster, &records),
             own,
             is_kubernetes: config.is_kubernetes,
             channel: PolicyChannel::new(records),
             ports: Ports::restore(saved.prefixed(PORT_PREFIX)?, config.is_kubernetes),
-            cluster: if config.is_kubernetes {
-                Cluster::restore(objects.values())
-            } else {
-                Cluster::restore(std::iter::empty())
-            },
+            cluster,
             members: Members::restore(saved, config.ipv6)?,
             host_addresses: BTreeSet::new(),
             sources: None,
@@ -199,7 +214,6 @@ impl Policy {
             receipts: Vec::new(),
             known_from: None,
             waiters: Vec::new(),
-            vacated: BTreeMap::new(),
             unsaved,
             documents_lost,
             has_left: false,
@@ -236,9 +250,10 @@ impl Policy {
         is_incomplete
     }
 
-    /// Notes a change of the address ring, which decides with host keys whose labels count.
+    /// Notes a change of the address ring, which decides with host keys whose labels count, and what a quarantine denies.
     pub(crate) fn ring_changed(&mut self) {
-        self.revision += u64::from(self.channel.records.locked().is_some());
+        let is_locked = self.channel.records.locked().is_some();
+        self.revision += u64::from(is_locked || !self.channel.claims.is_empty());
     }
 
     /// Withdraws the labels of the containers of a host that has left for good.
@@ -322,7 +337,7 @@ impl Policy {
     ) -> Result<Option<Reply>, RequestError> {
         let records = &mut self.channel.records;
         let unix_ms = context.time.unix_ms;
-        let mut port = None;
+        let mut subject = Subject::Changes;
         match request {
             PolicyRequest::View => return Ok(Some(Box::new(self.view(context)).into())),
             PolicyRequest::HasSynced => return Ok(Some(self.cluster.has_synced().into())),
@@ -357,10 +372,14 @@ impl Policy {
             PolicyRequest::Admit(ifindex, labelling) => {
                 self.label(context, ifindex, labelling);
                 self.find_pods(context);
-                port = Some(ifindex);
+                subject = Subject::Port(ifindex);
             }
+            PolicyRequest::TakeForHost(_) if !self.has_policies() => {
+                return Ok(Some(Reply::Warnings(Vec::new())));
+            }
+            PolicyRequest::TakeForHost(addresses) => subject = Subject::HostAddresses(addresses),
         }
-        self.answer_when_enforced(context, id, port);
+        self.answer_when_enforced(context, id, subject);
         Ok(None)
     }
 
@@ -376,6 +395,10 @@ impl Policy {
             self.tick(context);
         }
         self.collect_changes(context.time);
+        self.collect_confirmations();
+        if self.last.revision != self.revision {
+            self.remember_new_holders(context);
+        }
         if self.documents_lost && self.channel.has_received && self.channel.records.knows_documents() {
             self.documents_found();
         }
@@ -401,6 +424,7 @@ impl Policy {
             self.confirm(receipts);
         }
         self.answer_waiters(context, out);
+        self.unsaved.extend(self.history.take_changes());
         if !self.unsaved.is_empty() && (is_tick || self.has_policies()) {
             std::mem::take(&mut self.unsaved)
         } else {
@@ -462,6 +486,7 @@ impl Policy {
         let has_changed = self
             .members
             .review(context, &mut self.channel.records, &mut self.unsaved);
+        self.repeat_questions(context);
         let is_retry_due = self.last.result.first_error().is_some() && self.last.at + RETRY <= now;
         self.revision += u64::from(has_changed || is_retry_due);
         if self.next_sweep <= now {
@@ -631,7 +656,11 @@ impl Policy {
             attempt.result.is_enabled = true;
             attempt.result.failure = Some(DOCUMENTS_LOST.to_owned());
         } else if self.last.result.is_enabled || self.has_policies() {
-            attempt.world = Arc::new(self.world(context));
+            let mut world = self.world(context);
+            self.follow_holders(context, &world);
+            attempt.quarantined = self.add_quarantines(context, &mut world);
+            attempt.world = Arc::new(world);
+            self.earlier = Arc::clone(&attempt.world);
             out.push(Output::Policy(PolicyOutput::Enforce(Snapshot {
                 world: Arc::clone(&attempt.world),
                 ports: self.ports.iter().map(|(_, port)| port.info.clone()).collect(),
@@ -640,8 +669,12 @@ impl Policy {
             })));
             self.enforcing = Some((attempt, receipts));
             return;
-        } else if self.last.revision == 0 {
-            out.push(Output::Policy(PolicyOutput::Unused));
+        } else {
+            self.earlier = Arc::default();
+            self.follow_holders(context, &World::default());
+            if self.last.revision == 0 {
+                out.push(Output::Policy(PolicyOutput::Unused));
+            }
         }
         self.finish(attempt, receipts);
     }
@@ -654,14 +687,14 @@ impl Policy {
                 tracing::error!(error = %why, "cannot enforce network policy");
             }
         }
-        self.note_vacated(&attempt);
         self.last = attempt;
         self.confirm(receipts);
     }
 
     /// Queues receipts for records that the latest attempt covers.
-    fn confirm(&mut self, receipts: Receipts) {
+    fn confirm(&mut self, mut receipts: Receipts) {
         if !receipts.is_empty() {
+            receipts.retain_claims(|claim| self.last.world.agrees_with(claim));
             self.receipts.push(DueReceipts {
                 receipts,
                 is_enforced: self.last.result.first_error().is_none(),

@@ -33,8 +33,7 @@ impl Block {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (ip, len) = text.split_once('/')?;
         let network = IpNetwork::new(ip.parse().ok()?, len.parse().ok()?).ok()?;
-        let len = network.prefix() + if network.is_ipv4() { Self::IPV4.len } else { 0 };
-        Some(Self::from(network.ip()).widen(len))
+        Some(network.into())
     }
 
     /// Returns the enclosing block whose prefix has `len` bits.
@@ -63,6 +62,13 @@ impl From<IpAddr> for Block {
     fn from(ip: IpAddr) -> Self {
         let start = u128::from_be_bytes(weave_common::ip_bytes(weave_common::host_ip(ip)));
         Self { start, len: 128 }
+    }
+}
+
+impl From<IpNetwork> for Block {
+    fn from(network: IpNetwork) -> Self {
+        let len = network.prefix() + if network.is_ipv4() { Self::IPV4.len } else { 0 };
+        Self::from(network.ip()).widen(len)
     }
 }
 

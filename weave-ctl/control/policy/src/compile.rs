@@ -121,6 +121,7 @@ impl Compiler {
                 &workload.labels,
                 &workload.ports,
                 &workload.inherited,
+                world.quarantines_of(workload).next().map(|document| &document.id),
             );
             let rule_sets = *by_labels.entry(key).or_insert_with(|| {
                 Direction::BOTH

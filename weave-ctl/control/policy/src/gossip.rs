@@ -14,19 +14,22 @@ use weave_mesh::serial;
 use weave_types::name::PeerName;
 
 use crate::PolicyError;
+use crate::quarantine::Claim;
 use crate::records::{BUCKETS, Entry, LIMITS, Records};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "weave-policy";
 /// Size from which no further record is added to a message, in bytes. Messages have at most 10 MiB (wire.md 2).
 const MAX_MESSAGE: usize = 6 << 20;
+/// Maximum number of claims in a question. Further ones follow once these are confirmed.
+const MAX_CLAIMS: usize = 1024;
 
 /// Versions of records, by key.
 type Versions = BTreeMap<u64, u64>;
 
 /// Records received from other hosts, to be confirmed once they are enforced.
 #[derive(Default)]
-pub struct Receipts(BTreeMap<PeerName, Versions>);
+pub struct Receipts(BTreeMap<PeerName, Question>);
 
 impl Receipts {
     /// Returns whether there is nothing to confirm.
@@ -35,10 +38,22 @@ impl Receipts {
         self.0.is_empty()
     }
 
+    /// Leaves out the claims that this host's rules contradict.
+    pub fn retain_claims(&mut self, agrees: impl Fn(&Claim) -> bool) {
+        for question in self.0.values_mut() {
+            question.claims.retain(&agrees);
+        }
+    }
+
     /// Sends the confirmations. `enforced`: whether the kernel has the rules that follow from the records.
     pub fn send(self, out: &mut dyn ChannelContext, enforced: bool) {
-        for (origin, versions) in self.0 {
-            Unicast::Confirmation(Confirmation { versions, enforced }).send(out, origin);
+        for (origin, Question { versions, claims }) in self.0 {
+            let confirmation = Confirmation {
+                versions,
+                claims,
+                enforced,
+            };
+            Unicast::Confirmation(confirmation).send(out, origin);
         }
     }
 }
@@ -47,8 +62,7 @@ impl Receipts {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Unicast {
-    /// Asks for the confirmation of records with containers, which may arrive later than the question.
-    Question(Versions),
+    Question(Question),
     Confirmation(Confirmation),
 }
 
@@ -59,10 +73,21 @@ impl Unicast {
     }
 }
 
+/// Request to confirm records, which may arrive later than the question, and claims that follow from them.
+#[derive(Default, Serialize, Deserialize)]
+struct Question {
+    versions: Versions,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    claims: Vec<Claim>,
+}
+
 /// Answer to the origin of records.
 #[derive(Default, Serialize, Deserialize)]
 struct Confirmation {
     versions: Versions,
+    /// Claims of the question with which the enforced rules agree.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    claims: Vec<Claim>,
     enforced: bool,
 }
 
@@ -85,7 +110,11 @@ pub struct PolicyChannel {
     /// Hosts that are yet to be asked to confirm this host's containers.
     to_ask: BTreeSet<PeerName>,
     /// Latest question of each host, until all of its records have arrived.
-    questions: BTreeMap<PeerName, Versions>,
+    questions: BTreeMap<PeerName, Question>,
+    /// Claims that each host has yet to confirm. They are part of every question to it.
+    pub claims: BTreeMap<PeerName, Vec<Claim>>,
+    /// Claims that were confirmed since [`Self::take_confirmed_claims`].
+    confirmed_claims: Vec<(PeerName, Claim)>,
     /// Confirmations that deliveries wait for.
     confirmed: BTreeMap<PeerName, Confirmation>,
     /// Whether another host has replaced a record of this host.
@@ -110,6 +139,8 @@ impl PolicyChannel {
             receipts: Receipts::default(),
             to_ask: BTreeSet::new(),
             questions: BTreeMap::new(),
+            claims: BTreeMap::new(),
+            confirmed_claims: Vec::new(),
             confirmed: BTreeMap::new(),
             is_contradicted: false,
             has_announced: false,
@@ -146,10 +177,24 @@ impl PolicyChannel {
             keys.extend(self.records.own_entries().map(Entry::key));
         }
         self.broadcast(out, keys);
-        let question = Unicast::Question(self.container_versions());
         for host in std::mem::take(&mut self.to_ask) {
-            question.send(out, host);
+            let claims = self.claims.get(&host).into_iter().flatten();
+            let question = Question {
+                versions: self.container_versions(),
+                claims: claims.copied().take(MAX_CLAIMS).collect(),
+            };
+            Unicast::Question(question).send(out, host);
         }
+    }
+
+    /// Asks hosts to confirm this host's containers, and their [`Self::claims`].
+    pub fn ask(&mut self, hosts: BTreeSet<PeerName>) {
+        self.to_ask.extend(hosts);
+    }
+
+    /// Returns the claims that hosts have confirmed since the last call.
+    pub fn take_confirmed_claims(&mut self) -> Vec<(PeerName, Claim)> {
+        std::mem::take(&mut self.confirmed_claims)
     }
 
     /// Returns the versions of the records with this host's containers.
@@ -224,9 +269,11 @@ impl PolicyChannel {
         let has_arrived = |(key, version): (&u64, &u64)| {
             is_at_least(entries.get(key).map(|entry| entry.version.number), *version)
         };
-        let is_complete = |_: &PeerName, asked: &mut Versions| asked.iter().all(has_arrived);
+        let is_complete = |_: &PeerName, asked: &mut Question| asked.versions.iter().all(has_arrived);
         for (host, asked) in self.questions.extract_if(.., is_complete) {
-            receipts.0.entry(host).or_default().extend(asked);
+            let receipt = receipts.0.entry(host).or_default();
+            receipt.versions.extend(asked.versions);
+            receipt.claims = asked.claims;
         }
         receipts
     }
@@ -276,7 +323,12 @@ impl PolicyChannel {
             // Keys are hashes, so a record of another origin can be made to replace one of this host.
             self.is_contradicted |= [Some(origin), known].contains(&Some(self.records.own));
             if is_document && origin != self.records.own {
-                self.receipts.0.entry(origin).or_default().insert(key, version);
+                self.receipts
+                    .0
+                    .entry(origin)
+                    .or_default()
+                    .versions
+                    .insert(key, version);
             }
         }
         Ok(())
@@ -353,11 +405,24 @@ impl RecordSet for PolicyChannel {
             return;
         }
         match serde_json::from_slice(payload) {
-            Ok(Unicast::Question(versions)) if versions.len() <= BUCKETS.into() => {
+            Ok(Unicast::Question(question))
+                if question.versions.len() <= BUCKETS.into() && question.claims.len() <= MAX_CLAIMS =>
+            {
                 self.questions.retain(|host, _| out.is_known(*host));
-                self.questions.insert(from, versions);
+                self.questions.insert(from, question);
             }
-            Ok(Unicast::Confirmation(Confirmation { versions, enforced })) => {
+            Ok(Unicast::Confirmation(Confirmation {
+                versions,
+                claims,
+                enforced,
+            })) => {
+                if enforced
+                    && claims.len() <= MAX_CLAIMS
+                    && let Some(open) = self.claims.get_mut(&from)
+                {
+                    let answered = open.extract_if(.., |claim| claims.contains(claim));
+                    self.confirmed_claims.extend(answered.map(|claim| (from, claim)));
+                }
                 let confirmed = self.confirmed.entry(from).or_default();
                 let is_known = |(key, _): &(u64, u64)| self.records.entries.contains_key(key);
                 confirmed.versions.extend(versions.into_iter().filter(is_known));

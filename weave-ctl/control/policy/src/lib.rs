@@ -57,6 +57,7 @@ mod image_tests;
 pub mod kubernetes;
 pub mod netfilter;
 mod parse;
+pub mod quarantine;
 pub mod records;
 pub mod rules;
 mod selector;

@@ -186,9 +186,11 @@ impl<'a> RuleSet<'a> {
         let documents = world.policies().filter(|document| {
             (audited == Audited::Included || !document.is_audit) && world.is_subject(document, subject)
         });
-        let mut rules: Vec<_> = documents
-            .flat_map(|document| PlacedRule::all(document, direction))
-            .collect();
+        let mut rules: Vec<_> = (world
+            .quarantines_of(subject)
+            .chain(documents.map(|document| &**document)))
+        .flat_map(|document| PlacedRule::all(document, direction))
+        .collect();
         rules.sort_by_key(PlacedRule::order);
         let reading = |namespace: &String| {
             let policies = rules.iter().filter_map(|placed| placed.document.policy.as_ref());

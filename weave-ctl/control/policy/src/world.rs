@@ -7,6 +7,7 @@ use std::sync::Arc;
 use crate::Direction;
 use crate::block::Block;
 use crate::document::{Action, Document, NAME_LABEL, Peer, Pods};
+use crate::quarantine::Quarantine;
 use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::selector::Match;
 use crate::workload::{Labels, Port, Workload};
@@ -27,6 +28,8 @@ pub struct World {
     pub(crate) bridges: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// Backends of Services, by address and port. Only [`crate::explain`] has them: no rule depends on a Service.
     pub(crate) services: BTreeMap<(IpAddr, Port), Vec<(IpAddr, Port)>>,
+    /// Generated documents. They are not among `documents`, so that they reset no connection.
+    pub(crate) quarantines: Vec<Quarantine>,
     /// Labels of the namespaces, by name.
     namespaces: BTreeMap<String, Labels>,
 }
@@ -132,7 +135,7 @@ impl World {
     pub(crate) fn changed_holders(&self, earlier: &Self) -> Option<Vec<IpAddr>> {
         let is_same = self.has_same_documents(earlier)
             && (&self.ports, &self.host, &self.nodes) == (&earlier.ports, &earlier.host, &earlier.nodes)
-            && self.bridges == earlier.bridges;
+            && (&self.bridges, &self.quarantines) == (&earlier.bridges, &earlier.quarantines);
         let mut changed = Vec::new();
         let mut old = earlier.holders.iter().peekable();
         for (address, holder) in is_same.then_some(&self.holders)? {
@@ -180,7 +183,7 @@ impl World {
         let is_egress = placed.direction == Direction::Egress;
         let contains = |block: &Block| port.addresses.iter().any(|own| block.contains((*own).into()));
         let names_it = |peer: &Peer| match peer {
-            Peer::Pods(pods) => self.selects(pods, workload) != Match::No,
+            Peer::Pods(pods) => self.may_select(pods, workload),
             // A flood is denied if it would reach a known container at a forbidden address.
             Peer::Addresses { block, except } => {
                 let is_forbidden = placed.rule.action != Action::Accept && contains(block);
@@ -192,11 +195,24 @@ impl World {
         placed.rule.peers.iter().any(names_it) || is_egress && names_ports && placed.has_named_ports()
     }
 
-    /// Returns the addresses that had a container in `earlier`, and have another one or none now.
-    pub fn vacated_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = IpAddr> {
+    /// Returns whether a container may be among `pods`. If it has ended, its namespace may be gone, with unknown labels.
+    fn may_select(&self, pods: &Pods, workload: &Workload) -> bool {
+        let may_match = |namespace: &String| match self.namespaces.get(namespace) {
+            Some(labels) => pods.namespaces.matches(labels),
+            None => {
+                let conditions = pods.namespaces.0.iter();
+                let mut names = conditions.filter_map(|one| one.required_value(NAME_LABEL));
+                names.all(|name| name == namespace)
+            }
+        };
+        pods.labels.selects(workload) != Match::No && workload.namespaces().any(may_match)
+    }
+
+    /// Returns the addresses that have another container than in `earlier`, or none, each with that earlier one.
+    pub fn vacated_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = (IpAddr, &'a Workload)> {
         let holders = earlier.holders.iter();
         let vacated = holders.filter(|(address, holder)| self.holders.get(address) != Some(holder));
-        vacated.map(|(address, _)| *address)
+        vacated.map(|(address, holder)| (*address, &*holder.workload))
     }
 
     /// Returns whether a document's rules may apply to a container.

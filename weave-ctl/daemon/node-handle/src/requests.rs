@@ -491,6 +491,15 @@ impl NodeHandle {
         self.ask(Request::Policy(PolicyRequest::EnforceAgain)).await
     }
 
+    /// Waits until no other host gives these addresses the rights of a container, so that the bridge may have them.
+    ///
+    /// # Errors
+    /// If a host does not confirm that, or the daemon is stopping.
+    pub async fn take_for_host(&self, addresses: Vec<IpAddr>) -> Result<Vec<String>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::TakeForHost(addresses)))
+            .await
+    }
+
     /// Returns the current state of network policy.
     ///
     /// # Errors

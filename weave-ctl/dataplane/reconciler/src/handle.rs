@@ -148,15 +148,25 @@ impl HostHandle {
     /// Gives the bridge addresses for a use (`weave expose`).
     ///
     /// # Errors
-    /// Fails if an address would cut this host off from a peer, or if the kernel or the disk refuses the change, which is
-    /// then undone.
+    /// Fails if an address would cut this host off from a peer or have the rights of a container that has ended, or if the
+    /// kernel or the disk refuses the change, which is then undone.
     pub async fn expose(
         &self,
         cidrs: &[IpNetwork],
         purpose: Use,
         masquerade: Masquerade,
     ) -> Result<(), RequestError> {
-        self.check_peers_stay_reachable(cidrs).await?;
+        // Each container asks for its gateway again, which must not cost a report.
+        let present = self.addresses(Use::Service);
+        let new = Vec::from_iter(cidrs.iter().copied().filter(|cidr| !present.contains(cidr)));
+        if !new.is_empty() {
+            let new = ipv6::complete(self.config().ipv6, &new);
+            self.check_peers_stay_reachable(&new).await?;
+            self.0
+                .node
+                .take_for_host(new.iter().map(IpNetwork::ip).collect())
+                .await?;
+        }
         if self.0.exposure.expose(cidrs, purpose, masquerade).await? {
             self.settle().await?;
             // `status` and `doctor` report the warnings.
@@ -166,14 +176,8 @@ impl HostHandle {
     }
 
     async fn check_peers_stay_reachable(&self, cidrs: &[IpNetwork]) -> Result<(), RequestError> {
-        // Each container asks for its gateway again, which must not cost a report.
-        let present = self.addresses(Use::Service);
-        let new = Vec::from_iter(cidrs.iter().copied().filter(|cidr| !present.contains(cidr)));
-        if new.is_empty() {
-            return Ok(());
-        }
         let peers = self.0.node.report(Detail::All).await?.report.peer_addresses();
-        for address in ipv6::complete(self.config().ipv6, &new) {
+        for &address in cidrs {
             let found = overlap::cut_off_peer(
                 self.netlink(),
                 &self.config().options.weave_bridge,

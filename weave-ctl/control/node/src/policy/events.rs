@@ -117,6 +117,9 @@ pub enum PolicyRequest {
     /// Labels the port with this interface index. The request fails if the container must not be attached, because its
     /// rules cannot be enforced.
     Admit(u32, Labelling),
+    /// Prepares addresses for the bridge, whose traffic no quarantine can hold back. The request fails unless the hosts
+    /// concerned confirm that they attribute the addresses to no container.
+    TakeForHost(Vec<IpAddr>),
     /// Withdraws the labels of this host's containers, because the host leaves the cluster for good.
     Leave,
     /// Only waits.

@@ -62,7 +62,7 @@ impl Members {
     }
 
     /// Returns a function that gives the standing of a host. Owners of address space are members too.
-    fn standing<'a>(&'a self, context: &Context<'a>) -> impl Fn(PeerName) -> Standing + use<'a> {
+    pub(super) fn standing<'a>(&'a self, context: &Context<'a>) -> impl Fn(PeerName) -> Standing + use<'a> {
         let mesh = context.mesh;
         let owners = context.owners();
         move |host| match mesh.peer(host) {
@@ -134,6 +134,18 @@ impl Members {
         departed
     }
 
+    pub(super) fn ipv6(&self) -> Option<Ipv6Range> {
+        self.ipv6
+    }
+
+    /// Returns the host in whose address space an address lies.
+    pub(super) fn owner(&self, context: &Context<'_>, address: IpAddr) -> Option<PeerName> {
+        context.allocator?.ring().owner(match address.to_canonical() {
+            IpAddr::V4(address) => address.into(),
+            IpAddr::V6(address) => self.ipv6?.implied_by(address)?,
+        })
+    }
+
     /// Returns the containers of other hosts. Of two with one address, the one that has it comes later.
     pub(super) fn remote_containers<'a>(
         &self,
@@ -141,12 +153,7 @@ impl Members {
         records: &'a Records,
         counts: impl Fn(&Endpoint) -> bool,
     ) -> Vec<&'a Endpoint> {
-        let owner = |address: IpAddr| {
-            context.allocator?.ring().owner(match address.to_canonical() {
-                IpAddr::V4(address) => address.into(),
-                IpAddr::V6(address) => self.ipv6?.implied_by(address)?,
-            })
-        };
+        let owner = |address| self.owner(context, address);
         records.credible_endpoints(context.time.unix_ms, self.standing(context), owner, counts)
     }
 }

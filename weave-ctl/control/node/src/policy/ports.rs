@@ -218,6 +218,13 @@ impl Ports {
             .collect()
     }
 
+    /// Returns the interface index of the latest port with an address.
+    pub(super) fn port_of(&self, address: IpAddr) -> Option<u32> {
+        let mut all = self.by_index.iter();
+        let found = all.rfind(|(_, port)| port.addresses().contains(&address));
+        found.map(|(ifindex, _)| *ifindex)
+    }
+
     /// Returns the container that has an address.
     pub(crate) fn workload_at(&self, address: IpAddr) -> Option<&Workload> {
         let mut all = self

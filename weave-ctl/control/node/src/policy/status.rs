@@ -93,8 +93,7 @@ impl Policy {
 
     pub(super) fn view(&self, context: &Context<'_>) -> PolicyView {
         let source = |published: &Published<'_>| {
-            let host = context.mesh.peer(published.origin);
-            let host = host.map_or_else(|| published.origin.to_string(), |peer| peer.nickname.clone());
+            let host = context.nickname(published.origin);
             format!("{} on {host}", published.file.unwrap_or("applied"))
         };
         let overridden = |file: Published<'_>| OverriddenFile {
@@ -103,6 +102,7 @@ impl Policy {
         };
         let records = &self.channel.records;
         let mut world = self.world(context);
+        self.add_quarantines(context, &mut world);
         self.cluster.add_services(&mut world);
         PolicyView {
             world,

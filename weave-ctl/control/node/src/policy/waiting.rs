@@ -1,17 +1,18 @@
 //! Requests that are answered once their change is enforced, on this host and on the others.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use weave_api_types::policy::TOO_LARGE;
-use weave_policy::document::Document;
 use weave_policy::gossip::Delivery;
+use weave_policy::quarantine::Claim;
 use weave_types::Now;
 use weave_types::name::PeerName;
 use weave_types::sources::Sources;
 
-use super::{Attempt, Context, Policy};
+use super::{Context, Policy};
 use crate::{Output, Reply, RequestError, RequestId};
 
 /// Maximum wait for other hosts to learn of a new container. After that, its first packets to them may be dropped.
@@ -21,40 +22,58 @@ const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum wait for the API server of Kubernetes.
 const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// What a request is about.
+pub(super) enum Subject {
+    /// All changes so far.
+    Changes,
+    /// Port that is being attached, by its interface index.
+    Port(u32),
+    /// Addresses that the bridge is about to get.
+    HostAddresses(Vec<IpAddr>),
+}
+
 /// Request that waits until a revision is enforced.
 pub(super) struct Waiter {
     request: RequestId,
     revision: u64,
     since: Now,
-    /// Interface index of the port that is being attached.
-    port: Option<u32>,
+    subject: Subject,
     /// `None` until this host enforces the rules of the port, which tell what other hosts are concerned.
     delivery: Option<Delivery>,
 }
 
+impl Waiter {
+    fn port(&self) -> Option<u32> {
+        match self.subject {
+            Subject::Port(ifindex) => Some(ifindex),
+            Subject::Changes | Subject::HostAddresses(_) => None,
+        }
+    }
+}
+
 impl Policy {
-    /// Answers when all changes so far are enforced. `port`: interface index of a port that is being attached.
+    /// Answers when all changes so far are enforced.
     pub(super) fn answer_when_enforced(
         &mut self,
         context: &Context<'_>,
         request: RequestId,
-        port: Option<u32>,
+        subject: Subject,
     ) {
         self.collect_changes(context.time);
-        let delivery = if port.is_none() {
-            let hosts = self.channel.records.hosts().into_keys();
-            let hosts = hosts.filter(|host| context.can_confirm(*host));
-            Some(self.channel.deliver_unsent(hosts.collect()))
-        } else if self.has_policies() && self.channel.has_unsent_containers() {
-            None
-        } else {
-            Some(Delivery::default())
+        let delivery = match subject {
+            Subject::Changes => {
+                let hosts = self.channel.records.hosts().into_keys();
+                let hosts = hosts.filter(|host| context.can_confirm(*host));
+                Some(self.channel.deliver_unsent(hosts.collect()))
+            }
+            Subject::Port(_) if self.has_policies() && self.channel.has_unsent_containers() => None,
+            Subject::Port(_) | Subject::HostAddresses(_) => Some(Delivery::default()),
         };
         self.waiters.push(Waiter {
             request,
             revision: self.revision,
             since: context.time.now,
-            port,
+            subject,
             delivery,
         });
     }
@@ -80,40 +99,48 @@ impl Policy {
         }
     }
 
-    /// Remembers the addresses that lose their container with an attempt, for as long as a new container would wait.
-    pub(super) fn note_vacated(&mut self, attempt: &Attempt) {
-        self.vacated.retain(|_, at| attempt.at < *at + CONTAINER_TIMEOUT);
-        let vacated = attempt.world.vacated_since(&self.last.world);
-        self.vacated.extend(vacated.map(|address| (address, attempt.at)));
-    }
-
     /// Returns the other hosts whose verdicts change once they know the container at a port.
     fn concerned_hosts(&self, context: &Context<'_>, ifindex: u32) -> BTreeSet<PeerName> {
         let world = &self.last.world;
-        let Some(port) = world.ports.get(&ifindex) else {
-            return BTreeSet::new();
-        };
-        // A host that still knows the last holder of an address would give its rights and connections to this one.
-        let is_reused = port.addresses.iter().any(|own| self.vacated.contains_key(own));
-        let policies = if is_reused {
-            Vec::from_iter(world.policies())
-        } else {
-            Vec::from_iter(world.policies_about(port))
-        };
-        let mut hosts = BTreeSet::new();
-        for (host, endpoint) in self.channel.records.remote_endpoints() {
-            // The other host may know labels that this one lacks.
-            let holder = self.cluster.holder(endpoint);
-            let applies = |policy: &&Arc<Document>| {
-                let known = holder.as_ref();
-                known.is_none_or(|holder| world.is_subject(policy, &holder.workload))
-            };
-            if !hosts.contains(&host) && policies.iter().any(applies) {
-                hosts.insert(host);
-            }
-        }
+        let port = world.ports.get(&ifindex).into_iter();
+        let policies = Vec::from_iter(port.flat_map(|port| world.policies_about(port)).cloned());
+        let mut hosts = self.subject_hosts(context, world, &policies);
         hosts.retain(|host| context.can_confirm(*host));
         hosts
+    }
+
+    /// Returns whether the bridge may have these addresses now. `instance` stands for this host in its claims.
+    fn are_free(
+        &mut self,
+        context: &Context<'_>,
+        addresses: &[IpAddr],
+        instance: u64,
+        is_late: bool,
+    ) -> Result<bool, RequestError> {
+        let world = Arc::clone(&self.last.world);
+        let mut are_free = true;
+        for &address in addresses {
+            if self.ports.port_of(address).is_some() {
+                // The end of the container may not have been reported yet.
+                are_free &= is_late;
+                continue;
+            }
+            let claim = Claim { address, instance };
+            if !self.history.is_assigned(claim) {
+                self.assign(context, &world, claim, None);
+            }
+            if let Some(host) = self.history.unconfirmed(address).next() {
+                if is_late {
+                    return Err(RequestError::BadRequest(format!(
+                        "host {} may still give {address} the rights of the container that had it: try again when that host \
+                         is connected, or choose another address",
+                        context.nickname(host)
+                    )));
+                }
+                are_free = false;
+            }
+        }
+        Ok(are_free)
     }
 
     /// Returns the warnings for a request; `None` while it has to wait.
@@ -126,16 +153,39 @@ impl Policy {
         let Some(mut warnings) = self.local_result(now, waiter)? else {
             return Ok(None);
         };
+        if let Subject::HostAddresses(addresses) = &waiter.subject {
+            let is_late = waiter.since + CONTAINER_TIMEOUT <= now;
+            let are_free = self.are_free(context, addresses, waiter.request, is_late)?;
+            return Ok(are_free.then_some(warnings));
+        }
+        let port = waiter.port();
         let delivery = waiter.delivery.get_or_insert_with(|| {
-            let hosts = waiter.port.map(|port| self.concerned_hosts(context, port));
+            let hosts = port.map(|port| self.concerned_hosts(context, port));
             waiter.since = now;
             self.channel.deliver_containers(hosts.unwrap_or_default())
         });
         delivery.missing.retain(|host| context.can_confirm(*host));
-        let timeout = waiter.port.map_or(DOCUMENT_TIMEOUT, |_| CONTAINER_TIMEOUT);
-        if !delivery.missing.is_empty() && now < waiter.since + timeout {
+        let quarantine = port.and_then(|port| self.last.quarantined.get(&port));
+        let unconfirmed = quarantine.cloned().unwrap_or_default();
+        let may_end = unconfirmed.iter().any(|host| context.can_confirm(*host));
+        let timeout = port.map_or(DOCUMENT_TIMEOUT, |_| CONTAINER_TIMEOUT);
+        if (may_end || !delivery.missing.is_empty()) && now < waiter.since + timeout {
             return Ok(None);
         }
+        for host in &unconfirmed {
+            let host = context.nickname(*host);
+            let reason =
+                format!("host {host} may still take the container for an earlier holder of its address");
+            if let Some(why) = &self.last.result.failure {
+                return Err(RequestError::Internal(format!(
+                    "{reason}, and this host cannot enforce network policy: {why}"
+                )));
+            }
+            warnings.push(format!(
+                "{reason}, so their traffic is denied until that host confirms the change: run 'weave doctor' there"
+            ));
+        }
+        delivery.missing.retain(|host| !unconfirmed.contains(host));
         for (hosts, what) in [
             (&delivery.missing, "has not confirmed the change"),
             (&delivery.failed, "cannot enforce network policy"),
@@ -167,7 +217,7 @@ impl Policy {
             return Ok(None);
         }
         let mut warnings = Vec::new();
-        if let Some(ifindex) = waiter.port {
+        if let Some(ifindex) = waiter.port() {
             let world = &self.last.world;
             let port = self.ports.get(ifindex);
             let enforced = world.ports.get(&ifindex);
@@ -201,11 +251,5 @@ impl Policy {
             warnings.push(format!("this host cannot enforce network policy: {why}"));
         }
         Ok(Some(warnings))
-    }
-}
-
-impl Context<'_> {
-    fn can_confirm(&self, host: PeerName) -> bool {
-        self.mesh.peer(host).is_some() && !self.mesh.is_weave_net(host)
     }
 }

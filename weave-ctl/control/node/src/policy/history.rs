@@ -1,0 +1,243 @@
+//! Earlier holders of addresses, and the hosts that may still take the present holder for one of them (control.md 6.4).
+//!
+//! # Invariants
+//! - Each identity that an address has had is among its `holders`, or all hosts that it concerned are among the
+//!   `unconfirmed` ones, or have confirmed a later holder.
+//! - A holder on this host is recorded no later than it is published.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use weave_policy::quarantine::Claim;
+use weave_policy::workload::Workload;
+use weave_types::name::PeerName;
+
+use crate::{InvalidValue, Saved, Updates};
+
+/// Prefix of the keys in the store.
+const PREFIX: &str = "policy:address:";
+/// Maximum number of addresses, besides those in use on this host.
+const MAX_ADDRESSES: usize = 4096;
+/// Maximum number of identities of one address.
+const MAX_HOLDERS: usize = 4;
+/// Maximum size of an identity as JSON, in bytes.
+const MAX_IDENTITY: usize = 4096;
+
+/// Container without its name, on which no verdict depends. `None` stands for any container, and replaces those for which
+/// there is no room.
+pub(super) type Identity = Option<Workload>;
+
+/// History of one address.
+#[derive(Default, Serialize, Deserialize)]
+struct Entry {
+    holders: Vec<Identity>,
+    /// Instance of the latest holder on this host.
+    instance: Option<u64>,
+    /// Hosts that have yet to confirm that holder.
+    unconfirmed: BTreeSet<PeerName>,
+    /// Time of the latest change, in Unix milliseconds.
+    changed_at: u64,
+}
+
+/// Histories of addresses.
+pub(super) struct History {
+    entries: BTreeMap<IpAddr, Entry>,
+    /// Addresses whose entries have changed since [`Self::take_changes`].
+    changes: BTreeSet<IpAddr>,
+}
+
+fn identity(workload: &Workload) -> Identity {
+    let fits = serde_json::to_vec(workload).is_ok_and(|text| text.len() <= MAX_IDENTITY);
+    fits.then(|| Workload {
+        name: String::new(),
+        ..workload.clone()
+    })
+}
+
+impl History {
+    pub(super) fn restore(saved: &Saved) -> Result<Self, InvalidValue> {
+        let entries = saved.prefixed::<Entry>(PREFIX)?.into_iter();
+        let entries = entries.filter_map(|(address, entry)| Some((address.parse().ok()?, entry)));
+        Ok(Self {
+            entries: entries.collect(),
+            changes: BTreeSet::new(),
+        })
+    }
+
+    /// Notes that an address has, or has had, this container.
+    pub(super) fn remember(&mut self, unix_ms: u64, address: IpAddr, workload: &Workload) {
+        let entry = self.entries.entry(address).or_default();
+        let new = identity(workload);
+        if entry.holders.contains(&new) || entry.holders.contains(&None) {
+            return;
+        }
+        entry.holders.push(new);
+        if entry.holders.len() > MAX_HOLDERS {
+            entry.holders = vec![None];
+        }
+        entry.changed_at = unix_ms;
+        self.changes.insert(address);
+    }
+
+    /// Returns the identities that an address has had, except that of `workload`.
+    pub(super) fn other_holders(&self, address: IpAddr, workload: Option<&Workload>) -> Vec<Identity> {
+        let own = workload.and_then(identity);
+        let holders = self
+            .entries
+            .get(&address)
+            .into_iter()
+            .flat_map(|entry| &entry.holders);
+        let others = holders.filter(|holder| holder.is_none() || **holder != own);
+        others.cloned().collect()
+    }
+
+    /// Returns whether [`Self::assign`] has been called with this claim.
+    pub(super) fn is_assigned(&self, claim: Claim) -> bool {
+        let entry = self.entries.get(&claim.address);
+        entry.is_some_and(|entry| entry.instance == Some(claim.instance))
+    }
+
+    /// Gives an address to a container of this host, or with `None` to the host itself. `concerned` are the hosts whose
+    /// verdicts depend on one of the [`Self::other_holders`].
+    pub(super) fn assign(
+        &mut self,
+        unix_ms: u64,
+        claim: Claim,
+        workload: Option<&Workload>,
+        concerned: BTreeSet<PeerName>,
+    ) {
+        let entry = self.entries.entry(claim.address).or_default();
+        entry.unconfirmed.extend(concerned);
+        entry.holders = Vec::from_iter(workload.map(identity));
+        entry.instance = Some(claim.instance);
+        entry.changed_at = unix_ms;
+        self.changes.insert(claim.address);
+    }
+
+    /// Returns the hosts that have yet to confirm the holder of an address.
+    pub(super) fn unconfirmed(&self, address: IpAddr) -> impl Iterator<Item = PeerName> {
+        let entry = self.entries.get(&address).into_iter();
+        entry.flat_map(|entry| entry.unconfirmed.iter().copied())
+    }
+
+    /// Returns what each host has yet to confirm.
+    pub(super) fn claims(&self) -> BTreeMap<PeerName, Vec<Claim>> {
+        let mut claims = BTreeMap::<_, Vec<_>>::new();
+        for (&address, entry) in &self.entries {
+            let claim = entry.instance.map(|instance| Claim { address, instance });
+            for host in &entry.unconfirmed {
+                claims.entry(*host).or_default().extend(claim);
+            }
+        }
+        claims
+    }
+
+    /// Handles a host's confirmation. Returns whether it was missing.
+    pub(super) fn confirm(&mut self, host: PeerName, claim: Claim) -> bool {
+        let entry = self.entries.get_mut(&claim.address);
+        let current = entry.filter(|entry| entry.instance == Some(claim.instance));
+        let was_missing = current.is_some_and(|entry| entry.unconfirmed.remove(&host));
+        self.changes.extend(was_missing.then_some(claim.address));
+        was_missing
+    }
+
+    /// Stops waiting for the hosts that are no longer relevant. Returns whether there were any.
+    pub(super) fn retain_hosts(&mut self, is_relevant: impl Fn(&PeerName) -> bool) -> bool {
+        let mut has_changed = false;
+        for (address, entry) in &mut self.entries {
+            if !entry.unconfirmed.iter().all(&is_relevant) {
+                entry.unconfirmed.retain(&is_relevant);
+                self.changes.insert(*address);
+                has_changed = true;
+            }
+        }
+        has_changed
+    }
+
+    /// Forgets addresses if there are too many: first those that only other hosts have used, last those that wait for a
+    /// confirmation, and never those `in_use`.
+    pub(super) fn limit(&mut self, in_use: &BTreeSet<IpAddr>) {
+        if self.entries.len() <= MAX_ADDRESSES + in_use.len() {
+            return;
+        }
+        let rank = |(address, entry): (&IpAddr, &Entry)| {
+            let importance = (!entry.unconfirmed.is_empty(), entry.instance.is_some());
+            (importance, entry.changed_at, *address)
+        };
+        let unused = self
+            .entries
+            .iter()
+            .filter(|(address, _)| !in_use.contains(address));
+        let mut ranked = Vec::from_iter(unused.map(rank));
+        ranked.sort_unstable();
+        // An eighth more, so that the sorting is rare.
+        ranked.truncate(ranked.len() - MAX_ADDRESSES / 8 * 7);
+        for (_, _, address) in ranked {
+            self.entries.remove(&address);
+            self.changes.insert(address);
+        }
+    }
+
+    /// Returns the values to save.
+    pub(super) fn take_changes(&mut self) -> Updates {
+        let saved = |address| {
+            let value = self.entries.get(&address).map(|entry| json!(entry));
+            (format!("{PREFIX}{address}"), value)
+        };
+        std::mem::take(&mut self.changes).into_iter().map(saved).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    fn history() -> History {
+        History {
+            entries: BTreeMap::new(),
+            changes: BTreeSet::new(),
+        }
+    }
+
+    fn claim(address: u32, instance: u64) -> Claim {
+        let address = Ipv4Addr::from(address).into();
+        Claim { address, instance }
+    }
+
+    fn workload(namespace: &str) -> Workload {
+        Workload {
+            namespace: namespace.to_owned(),
+            ..Workload::default()
+        }
+    }
+
+    #[test]
+    fn holders_for_which_there_is_no_room_count_as_any_container() {
+        let large = "x".repeat(MAX_IDENTITY);
+        for namespaces in [vec!["a", "b", "c", "d", "e"], vec![large.as_str()]] {
+            let mut history = history();
+            let claim = claim(1, 1);
+            for namespace in &namespaces {
+                history.remember(0, claim.address, &workload(namespace));
+            }
+            let first = workload(namespaces[0]);
+            assert_eq!(history.other_holders(claim.address, Some(&first)), [None]);
+        }
+    }
+
+    #[test]
+    fn addresses_of_other_hosts_displace_none_of_this_host() {
+        let mut history = history();
+        history.assign(0, claim(0, 1), Some(&workload("own")), BTreeSet::new());
+        for address in 1..=2 * MAX_ADDRESSES as u32 {
+            history.remember(1, claim(address, 0).address, &workload("other"));
+        }
+        history.limit(&BTreeSet::new());
+        assert!(history.entries.len() <= MAX_ADDRESSES);
+        assert!(history.is_assigned(claim(0, 1)));
+    }
+}

@@ -1,0 +1,207 @@
+//! Reused addresses (control.md 6.4). A host whose gossip is late would give a new container the rights of the address's
+//! earlier holder. The container is therefore in quarantine towards such a host, until that one has confirmed it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weave_mesh::records::Standing;
+use weave_policy::document::Document;
+use weave_policy::kubernetes::Cluster;
+use weave_policy::quarantine::{Claim, UnconfirmedHost};
+use weave_policy::records::Records;
+use weave_policy::workload::Workload;
+use weave_policy::world::{LocalPort, World};
+use weave_types::address::IpNetwork;
+use weave_types::name::PeerName;
+
+use super::{Context, Policy};
+
+/// Hosts that each container in quarantine cannot reach, by the interface index of its port.
+pub(super) type Quarantined = BTreeMap<u32, BTreeSet<PeerName>>;
+
+/// Returns the containers of other hosts that an earlier daemon has saved.
+pub(super) fn saved_holders(cluster: &Cluster, records: &Records) -> Arc<World> {
+    let mut world = World::default();
+    cluster.fill(&mut world);
+    for (_, endpoint) in records.remote_endpoints() {
+        world.set_holder(&endpoint.addresses, cluster.holder(endpoint).as_ref());
+    }
+    Arc::new(world)
+}
+
+impl Policy {
+    /// Returns the addresses of this host's containers that the history does not attribute to them yet.
+    fn new_holders(&self) -> Vec<(Claim, Arc<Workload>)> {
+        let mut new = Vec::new();
+        for (ifindex, port) in self.ports.iter() {
+            let Some(holder) = port.endpoint.as_ref().and_then(|own| self.cluster.holder(own)) else {
+                continue;
+            };
+            for address in port.addresses() {
+                let instance = holder.instance;
+                let claim = Claim { address, instance };
+                // Of two ports with one address, the later one has it.
+                if !self.history.is_assigned(claim) && self.ports.port_of(address) == Some(ifindex) {
+                    new.push((claim, Arc::clone(&holder.workload)));
+                }
+            }
+        }
+        new
+    }
+
+    /// Records the new containers of this host, which may end before any rules are made for them.
+    pub(super) fn remember_new_holders(&mut self, context: &Context<'_>) {
+        for (claim, workload) in self.new_holders() {
+            self.history
+                .remember(context.time.unix_ms, claim.address, &workload);
+        }
+    }
+
+    /// Brings the history up to date with a snapshot, and asks for the confirmations that new containers need.
+    pub(super) fn follow_holders(&mut self, context: &Context<'_>, world: &World) {
+        for (address, former) in world.vacated_since(&self.earlier) {
+            self.history.remember(context.time.unix_ms, address, former);
+            // A container of this host with changed labels may end while no daemon runs.
+            if let Some(present) = world.port_of(address).and(world.workload(address)) {
+                self.history.remember(context.time.unix_ms, address, present);
+            }
+        }
+        for (claim, workload) in self.new_holders() {
+            self.assign(context, world, claim, Some(&workload));
+        }
+        let in_use = self.ports.iter().flat_map(|(_, port)| port.addresses());
+        self.history.limit(&in_use.collect());
+    }
+
+    /// Gives an address to a container of this host, or with `None` to the host itself, and asks the hosts concerned.
+    pub(super) fn assign(
+        &mut self,
+        context: &Context<'_>,
+        world: &World,
+        claim: Claim,
+        workload: Option<&Workload>,
+    ) {
+        let mut policies = Vec::new();
+        for identity in self.history.other_holders(claim.address, workload) {
+            let former = LocalPort {
+                workload: identity.map(Arc::new),
+                addresses: vec![claim.address],
+                netns_id: None,
+            };
+            let enforced = world.policies_about(&former).filter(|policy| !policy.is_audit);
+            policies.extend(enforced.cloned());
+        }
+        let concerned = self.subject_hosts(context, world, &policies);
+        self.history
+            .assign(context.time.unix_ms, claim, workload, concerned);
+        let hosts = BTreeSet::from_iter(self.history.unconfirmed(claim.address));
+        if !hosts.is_empty() {
+            self.channel.claims = self.history.claims();
+            self.channel.ask(hosts);
+        }
+    }
+
+    /// Takes the confirmations that have arrived.
+    pub(super) fn collect_confirmations(&mut self) {
+        let confirmed = self.channel.take_confirmed_claims();
+        if confirmed.is_empty() {
+            return;
+        }
+        for (host, claim) in confirmed {
+            self.revision += u64::from(self.history.confirm(host, claim));
+        }
+        self.channel.claims = self.history.claims();
+    }
+
+    /// Asks again for the missing confirmations. A host without containers, such as one that was removed, need not give any.
+    pub(super) fn repeat_questions(&mut self, context: &Context<'_>) {
+        let hosts = self.channel.records.hosts();
+        self.revision += u64::from(self.history.retain_hosts(|host| hosts.contains_key(host)));
+        self.channel.claims = self.history.claims();
+        let unconfirmed = self.channel.claims.keys().copied();
+        let present = unconfirmed.filter(|host| context.can_confirm(*host)).collect();
+        self.channel.ask(present);
+    }
+
+    /// Adds the rules for the containers in quarantine to a snapshot.
+    pub(super) fn add_quarantines(&self, context: &Context<'_>, world: &mut World) -> Quarantined {
+        let mut quarantined = Quarantined::new();
+        if world.enforced_on(None).is_none() {
+            return quarantined;
+        }
+        for (ifindex, port) in self.ports.iter() {
+            for address in port.addresses() {
+                let describe = |host| UnconfirmedHost {
+                    name: context.nickname(host),
+                    networks: self.networks_of(context, world, host),
+                };
+                let hosts = Vec::from_iter(self.history.unconfirmed(address).map(describe));
+                if !hosts.is_empty() {
+                    world.quarantine(address, &hosts);
+                    let all = quarantined.entry(ifindex).or_default();
+                    all.extend(self.history.unconfirmed(address));
+                }
+            }
+        }
+        quarantined
+    }
+
+    /// Returns the address space of a host, and its containers outside of that.
+    fn networks_of(&self, context: &Context<'_>, world: &World, host: PeerName) -> Vec<IpNetwork> {
+        let mut networks = Vec::new();
+        if let Some(ring) = context.allocator.map(|allocator| allocator.ring()) {
+            let owned = ring.within(ring.range).filter(|(_, entry)| entry.peer == host);
+            for cidr in owned.flat_map(|(range, _)| range.cidrs()) {
+                networks.push(cidr.into());
+                networks.extend(
+                    self.members
+                        .ipv6()
+                        .and_then(|range| range.implied(cidr))
+                        .map(IpNetwork::V6),
+                );
+            }
+        }
+        let records = &self.channel.records;
+        for (_, endpoint) in records.remote_endpoints().filter(|(origin, _)| *origin == host) {
+            let holder = self.cluster.holder(endpoint);
+            // A host must not get the containers of others blocked by claiming their addresses.
+            let is_outside = |address: &&IpAddr| match self.members.owner(context, **address) {
+                Some(owner) if owner == host || records.locked().is_some() => false,
+                _ => world.holders.get(address) == holder.as_ref(),
+            };
+            let outside = endpoint.addresses.iter().filter(is_outside);
+            networks.extend(outside.map(|address| IpNetwork::from(*address)));
+        }
+        networks
+    }
+
+    /// Returns the other hosts, present or absent, with a container to which one of these policies may apply.
+    pub(super) fn subject_hosts(
+        &self,
+        context: &Context<'_>,
+        world: &World,
+        policies: &[Arc<Document>],
+    ) -> BTreeSet<PeerName> {
+        let mut hosts = BTreeSet::new();
+        if policies.is_empty() {
+            return hosts;
+        }
+        let standing = self.members.standing(context);
+        for (host, endpoint) in self.channel.records.remote_endpoints() {
+            if hosts.contains(&host) || standing(host) == Standing::Stranger {
+                continue;
+            }
+            // The other host may know labels that this one lacks.
+            let holder = self.cluster.holder(endpoint);
+            let applies = |policy: &Arc<Document>| {
+                let known = holder.as_ref();
+                known.is_none_or(|holder| world.is_subject(policy, &holder.workload))
+            };
+            if policies.iter().any(applies) {
+                hosts.insert(host);
+            }
+        }
+        hosts
+    }
+}

@@ -1,0 +1,104 @@
+//! Quarantine of a container whose address other hosts may still attribute to an earlier holder (control.md 6.4). It is a
+//! generated document whose rules come before all others.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use weave_types::address::IpNetwork;
+
+use crate::Direction;
+use crate::block::Block;
+use crate::document::{Action, Document, DocumentId, DocumentKind, Peer, Pods, Policy, Rule, Tier};
+use crate::selector::Selector;
+use crate::workload::{Labels, Workload};
+use crate::world::World;
+
+/// Statement of a host about the holder of one of its addresses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    pub address: IpAddr,
+    /// [`Holder::instance`](crate::world::Holder::instance) of the container, or any other number for the host itself.
+    pub instance: u64,
+}
+
+/// Host that a container in quarantine must not reach.
+#[derive(Debug)]
+pub struct UnconfirmedHost {
+    /// Name for people.
+    pub name: String,
+    /// Its address space, and its containers outside of that.
+    pub networks: Vec<IpNetwork>,
+}
+
+/// Rules for one container of this host.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Quarantine {
+    workload: Arc<Workload>,
+    document: Document,
+}
+
+impl UnconfirmedHost {
+    /// Returns the rule that denies all traffic with the host; `None` if it has no address.
+    fn rule(&self) -> Option<Rule> {
+        let peer = |network: &IpNetwork| Peer::Addresses {
+            block: Block::from(*network),
+            except: Vec::new(),
+        };
+        // A rule without peers would apply to everybody.
+        (!self.networks.is_empty()).then(|| Rule {
+            tier: Tier::Admin,
+            action: Action::Deny,
+            name: format!("until host {} confirms the new holder of the address", self.name),
+            peers: self.networks.iter().map(peer).collect(),
+            ports: Vec::new(),
+        })
+    }
+}
+
+impl World {
+    /// Denies all traffic between these hosts and the container of this host that has `address`.
+    pub fn quarantine(&mut self, address: IpAddr, hosts: &[UnconfirmedHost]) {
+        let port = self.port_of(address).and_then(|ifindex| self.ports.get(&ifindex));
+        let Some(workload) = port.and_then(|port| port.workload.clone()) else {
+            return;
+        };
+        let policy = Policy {
+            priority: 0,
+            subject: Pods {
+                namespaces: Selector::default(),
+                labels: Selector::default(),
+            },
+            rules: Direction::BOTH.map(|_| hosts.iter().filter_map(UnconfirmedHost::rule).collect()),
+        };
+        let document = Document {
+            id: DocumentId {
+                kind: DocumentKind::ClusterNetworkPolicy,
+                namespace: String::new(),
+                // No valid name begins with a parenthesis, and all sort after it.
+                name: format!("(quarantine of {address})"),
+            },
+            is_audit: false,
+            source: Value::Null,
+            labels: Labels::new(),
+            policy: Some(policy),
+        };
+        self.quarantines.push(Quarantine { workload, document });
+    }
+
+    /// Returns the generated documents for a container of this snapshot. No selector could tell it from others with the same
+    /// labels, so `workload` must be the snapshot's own value, not a copy.
+    pub(crate) fn quarantines_of<'a>(&'a self, workload: &'a Workload) -> impl Iterator<Item = &'a Document> {
+        let all = self.quarantines.iter();
+        let own = all.filter(move |one| std::ptr::eq(&*one.workload, workload));
+        own.map(|one| &one.document)
+    }
+
+    /// Returns whether the snapshot gives the address of a claim to no other container.
+    #[must_use]
+    pub fn agrees_with(&self, claim: &Claim) -> bool {
+        let holder = self.holders.get(&claim.address);
+        holder.is_none_or(|holder| holder.instance == claim.instance)
+    }
+}
