@@ -323,6 +323,7 @@ fn forged_topology(attacker: &Features, victims: &[(Ipv4Addr, PeerName)], random
         connections,
         addresses: Vec::new(),
         full_mesh_limit: None,
+        signature: None,
     };
     let links = victims.iter().map(|(address, name)| ConnectionSummary {
         name: *name,

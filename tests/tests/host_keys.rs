@@ -1,5 +1,7 @@
 //! Clusters with host keys: `init`, `invite`, `join`, `revoke`, `recover`, and the move from a password.
 
+mod members;
+
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, UdpSocket};

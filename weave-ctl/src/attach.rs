@@ -91,6 +91,8 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     need_root()?;
     let (mut wanted, container) = split(&args.args)?;
     wanted.extend(args.network);
+    // Other attachments need no grant, and are not slowed by the check.
+    let may_need_grant = args.args.len() > 1;
     let settings = Settings {
         multicast_route: !args.no_multicast_route,
         dns: !args.without_dns,
@@ -105,6 +107,9 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     };
     let addresses = attach::attach(container, wanted, settings, env).await?;
     out(&address::line(&addresses));
+    if may_need_grant {
+        crate::grant::warn_if_refused(env).await;
+    }
     Ok(())
 }
 

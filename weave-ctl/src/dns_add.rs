@@ -74,7 +74,9 @@ fn is_address(text: &str) -> bool {
 }
 
 pub(super) async fn dns_add(args: DnsAddArgs, env: &Env) -> Outcome {
-    dns_add::add(args.raw.parse()?, env).await
+    dns_add::add(args.raw.parse()?, env).await?;
+    crate::grant::warn_if_refused(env).await;
+    Ok(())
 }
 
 pub(super) async fn dns_remove(args: DnsRemoveArgs, env: &Env) -> Outcome {

@@ -25,12 +25,19 @@ const UNCONFIRMED: u8 = 2;
 #[command(
     after_help = "Run it on an admin, which must be reachable when the other host joins.\n\n\
     Examples:\n  weave invite\n  (umask 077; weave invite --uses 20 --expires 24h --token-only > token)\n  \
-    weave invite --ephemeral --absence 15m\n  weave invite --address vpn.example.com\n  weave invite --list"
+    weave invite --project shop\n  weave invite --ephemeral --absence 15m\n  weave invite --address vpn.example.com\n  weave invite --list"
 )]
 pub(crate) struct InviteArgs {
     /// Make the host an admin, which can invite, revoke and change policies
     #[arg(long)]
     admin: bool,
+    /// Limit the host to the networks, names, labels and flows of this project; can be repeated. Containers without a project
+    /// belong to 'default'
+    #[arg(long, value_name = "PROJECT", conflicts_with = "admin")]
+    project: Vec<String>,
+    /// Let it also use this named network, which is none of its projects'; can be repeated
+    #[arg(long, value_name = "NETWORK", requires = "project")]
+    network: Vec<String>,
     /// For hosts that come and go: each is removed with its addresses when it stops, or has been absent. It uses its
     /// addresses only as long as it reaches this host
     #[arg(long, conflicts_with = "admin")]
@@ -51,7 +58,7 @@ pub(crate) struct InviteArgs {
     #[arg(long)]
     token_only: bool,
     /// List the valid tokens that this host has issued
-    #[arg(long, conflicts_with_all = ["admin", "ephemeral", "uses", "expires", "address", "token_only"])]
+    #[arg(long, conflicts_with_all = ["admin", "project", "ephemeral", "uses", "expires", "address", "token_only"])]
     list: bool,
     #[command(flatten)]
     format: Format,
@@ -125,7 +132,13 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
     let uses = args.uses;
     let is_admin = args.admin;
     let is_address_given = !args.address.is_empty();
+    let scope = match args.project.as_slice() {
+        [] => String::new(),
+        projects => format!(", limited to {}", projects.join(" and ")),
+    };
     let invitation = Invitation {
+        projects: args.project,
+        networks: args.network,
         uses,
         is_admin,
         absence: args.ephemeral.then_some(args.absence),
@@ -154,7 +167,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         String::new()
     };
     let valid = format!(
-        "Valid for {hosts}{role}, for {}. Keep it secret; 'weave invite --withdraw {id:.8}' ends it.",
+        "Valid for {hosts}{role}{scope}, for {}. Keep it secret; 'weave invite --withdraw {id:.8}' ends it.",
         units::duration(args.expires.as_secs())
     );
     progress(&valid);

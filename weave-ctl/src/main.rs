@@ -14,6 +14,7 @@ mod dns_lookup;
 mod doctor;
 mod expose;
 mod generated;
+mod grant;
 mod hosts;
 mod inspect;
 mod launch;
@@ -98,6 +99,7 @@ enum Command {
     Expose(expose::ExposeArgs),
     Flows(inspect::FlowsArgs),
     Forget(targets::ForgetArgs),
+    Grant(grant::GrantArgs),
     Hide(expose::HideArgs),
     Hosts(inspect::HostsArgs),
     Init(launch::InitArgs),
@@ -125,6 +127,7 @@ enum Command {
     Revoke(hosts::RevokeArgs),
     Rmpeer(targets::RmpeerArgs),
     Run(run::RunArgs),
+    Scope(grant::ScopeArgs),
     Service(service::ServiceArgs),
     Setup(bridges::SetupArgs),
     Status(query::StatusArgs),
@@ -311,6 +314,8 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Join(args) => launch::join(args, env),
         Command::Invite(args) => block_on(hosts::invite(args, env)),
         Command::Hosts(args) => block_on(inspect::hosts(args, env)),
+        Command::Scope(args) => block_on(grant::scope(args, env)),
+        Command::Grant(args) => block_on(grant::grant(args, env)),
         Command::Revoke(args) => block_on(hosts::revoke(args, env)),
         Command::Lock(args) => block_on(hosts::lock(args, env)),
         Command::Recover(args) => block_on(hosts::recover(args, env)),

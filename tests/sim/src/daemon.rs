@@ -18,6 +18,7 @@ use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake, Mesh};
 use weave_mesh::crypto::{Password, SessionKey};
 use weave_mesh::handshake::Features;
+use weave_mesh::message::Message;
 use weave_names::zone::SharedZone;
 use weave_node::{
     AddressConfig, Config, ConnectionCommand, Handshake, HandshakeConfig, HostKey, Input, Node, Output,
@@ -35,6 +36,7 @@ pub use data_path::{Echo, Path};
 use disk::Disk;
 pub use disk::DiskHealth;
 
+use super::hostile::Tap;
 use super::link::end_of;
 use super::underlay::INTERFACE_MTU;
 use super::{Ledger, PORT, Process, Protocol, Settings, World, log, name};
@@ -82,6 +84,8 @@ pub struct Daemon {
     pub(crate) containers: Containers,
     /// Addresses that each host may use according to this host's kernel; `None` if nothing is checked.
     pub allowed: Option<Arc<AllowedAddresses>>,
+    /// `None` on an honest host.
+    pub(crate) tap: Option<Tap>,
 }
 
 /// State that ends with a process.
@@ -205,6 +209,11 @@ impl Process for Daemon {
     }
 
     fn on_input(world: &mut World<Self>, node: usize, input: mesh::Input) {
+        if let mesh::Input::Received { conn, message } = &input
+            && world.withholds(node, *conn, message)
+        {
+            return;
+        }
         world.tell(node, Input::Mesh(input));
     }
 
@@ -245,6 +254,7 @@ impl World<Daemon> {
                 data_path: DataPath::default(),
                 containers: Containers::default(),
                 allowed: None,
+                tap: None,
             });
         }
         world
@@ -462,7 +472,17 @@ impl World<Daemon> {
                 ConnectionCommand::DialUdp { target } => self.dial(node, Protocol::Udp, target),
                 ConnectionCommand::OpenUdp { target } => self.open_udp(node, target),
                 ConnectionCommand::Start(conn) => drop(self.start_reading(conn)),
-                ConnectionCommand::Send(conn, body) => self.write(conn, body),
+                ConnectionCommand::Send(conn, mut body) => {
+                    let message = self.nodes[node]
+                        .tap
+                        .as_ref()
+                        .and_then(|_| Message::decode(&body).ok()?);
+                    if message.is_some_and(|message| self.withholds(node, conn, &message)) {
+                        // The receiver ignores an empty message.
+                        body.clear();
+                    }
+                    self.write(conn, body);
+                }
                 ConnectionCommand::SendAndClose(conn, _) | ConnectionCommand::Close(conn) => self.close(conn),
                 ConnectionCommand::HandshakeConfig(handshake_config) => {
                     self.nodes[node].memory_mut().handshake_config = Some(handshake_config)

@@ -14,11 +14,11 @@ pub const ABSENCE: u32 = 30;
 /// ID of the admin's token.
 const TOKEN: Hex<16> = Hex([1; 16]);
 
-fn key(node: usize) -> SecretKey {
+pub(crate) fn key(node: usize) -> SecretKey {
     Hex::hash_of(&node.to_be_bytes()).into()
 }
 
-fn applicant(node: usize) -> Applicant {
+pub(crate) fn applicant(node: usize) -> Applicant {
     Applicant {
         name: name(node),
         nickname: format!("host{node}"),
@@ -46,9 +46,30 @@ impl World<Daemon> {
     /// Like [`Self::with_ephemeral_token`], with this `--full-mesh-limit` on all hosts.
     #[must_use]
     pub fn with_ephemeral_token_and_limit(seed: u64, ephemeral: usize, full_mesh_limit: usize) -> Self {
+        let mut world = Self::with_members(seed, (PERMANENT, ephemeral), full_mesh_limit);
+        let invite = TrustRequest::Invite {
+            projects: Vec::new(),
+            networks: Vec::new(),
+            id: TOKEN,
+            uses: 100,
+            seconds: u32::MAX,
+            is_admin: false,
+            absence: Some(ABSENCE),
+        };
+        world.send_request(0, ClientRequest::Trust(serde_json::to_string(&invite).unwrap()));
+        world.run(1);
+        world
+    }
+
+    /// Launches the permanent hosts of a cluster with host keys, each with a container. The first is the admin.
+    pub(crate) fn with_members(
+        seed: u64,
+        (permanent, ephemeral): (usize, usize),
+        full_mesh_limit: usize,
+    ) -> Self {
         let settings = Settings {
             seed,
-            peers: PERMANENT + ephemeral,
+            peers: permanent + ephemeral,
             discovery: true,
             conn_limit: 0,
             same_short_id: false,
@@ -70,24 +91,15 @@ impl World<Daemon> {
                 &Statement::admit_member(key(node).public(), applicant(node)),
             )
         };
-        let admissions = Vec::from_iter((1..PERMANENT).map(admit));
+        let admissions = Vec::from_iter((1..permanent).map(admit));
         let roster = created.with(admissions.iter().map(String::as_str)).unwrap();
-        for node in 0..PERMANENT {
+        for node in 0..permanent {
             world.nodes[node].set_credentials(Credentials::new(key(node), roster.clone()));
             world.launch(node, &[0][..node.min(1)]);
         }
-        for node in 0..PERMANENT {
+        for node in 0..permanent {
             world.start_container(node, "lasting");
         }
-        let invite = TrustRequest::Invite {
-            id: TOKEN,
-            uses: 100,
-            seconds: u32::MAX,
-            is_admin: false,
-            absence: Some(ABSENCE),
-        };
-        world.send_request(0, ClientRequest::Trust(serde_json::to_string(&invite).unwrap()));
-        world.run(1);
         world
     }
 

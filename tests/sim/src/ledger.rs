@@ -35,6 +35,8 @@ pub enum ClientRequest {
     Connect(Vec<usize>),
     /// Add or remove this DNS name. Only one host uses each name.
     Name { name: String, exists: bool },
+    /// Add this DNS name for a container's address.
+    NameAddress(String, Address),
     /// Apply this edition of a policy document, or delete it for `None`. Only one host changes each document.
     /// [`Self::SaveDocument`] follows.
     Document(String, Option<u16>),

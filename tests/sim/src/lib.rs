@@ -35,6 +35,7 @@ mod clients;
 mod cluster;
 mod daemon;
 pub mod ephemeral;
+pub mod hostile;
 mod ledger;
 mod link;
 mod log;

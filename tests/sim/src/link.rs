@@ -456,6 +456,19 @@ impl<P: Process> World<P> {
         self.schedule_at(written, Event::Written { pipe, side });
     }
 
+    /// Sends a message of which the process knows nothing.
+    pub(super) fn inject(&mut self, conn: ConnId, message: &Message) {
+        let (pipe, side) = end_of(conn);
+        if self.running_end(pipe, side).is_some() {
+            self.send(
+                pipe,
+                1 - side,
+                self.now + self.pipes[&pipe].latency,
+                message.encode(),
+            );
+        }
+    }
+
     fn send(&mut self, pipe: usize, side: usize, mut arrives: Now, body: Vec<u8>) {
         let faults = self.faults;
         if faults != Faults::default() && !NOT_GOSSIP.iter().any(|tag| body.first() == Some(tag)) {

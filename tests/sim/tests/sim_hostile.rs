@@ -38,6 +38,7 @@ fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
         connections: (0..links).map(|_| link(rng)).collect(),
         addresses: Vec::new(),
         full_mesh_limit: None,
+        signature: None,
     }
 }
 

@@ -1,13 +1,13 @@
 //! `weave hosts`: each host of the cluster, and how this one reaches it.
 
 use serde_json::json;
-use weave_api_types::hosts::Lease;
+use weave_api_types::hosts::{Cluster, Host, Lease};
 use weave_client::output::progress;
 use weave_client::within;
 use weave_doctor::Severity;
 use weave_inspect::hosts::{self, Path, Row};
 use weave_inspect::messages::{ClusterView, Wanted};
-use weave_types::units;
+use weave_types::{table, units};
 
 use super::{latency, query_cluster};
 use crate::terminal::{Format, READ_TIMEOUT, Terminal};
@@ -23,11 +23,14 @@ use crate::{Env, Outcome, note};
     blocked     connected, but container traffic does not pass\n  \
     down        not reachable\n\n\
     'weave ping HOST' explains a path; 'weave status paths' lists the others.\n\n\
-    Examples:\n  weave hosts\n  weave hosts --keys\n  weave hosts --json | jq -r '.hosts[].version'")]
+    Examples:\n  weave hosts\n  weave hosts --keys\n  weave hosts --grants\n  weave hosts --json | jq -r '.hosts[].version'")]
 pub(crate) struct HostsArgs {
     /// Show each host's key and peer name instead of its path
     #[arg(long)]
     keys: bool,
+    /// Show each host's scope and grants instead of its path
+    #[arg(long, conflicts_with = "keys")]
+    grants: bool,
     #[command(flatten)]
     format: Format,
 }
@@ -35,6 +38,9 @@ pub(crate) struct HostsArgs {
 pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     let client = env.client();
     let report = within(READ_TIMEOUT, client.report()).await?;
+    if args.grants {
+        return show_grants(report.cluster, &args.format);
+    }
     let mut rows = hosts::list(&report, &ClusterView::default());
     // Only neighbours announce their version. The others have to be asked, which needs more privileges.
     if !report.router.indirect_peers.is_empty() || !report.router.idle_peers.is_empty() {
@@ -86,6 +92,33 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     if let Some(why) = cluster.shut_out {
         bail!("ERROR: {why}");
     }
+    Ok(())
+}
+
+fn show_grants(cluster: Option<Cluster>, format: &Format) -> Outcome {
+    let Some(Cluster { mut hosts, .. }) = cluster else {
+        bail!("This cluster has no host keys, so every host may do everything: see 'weave init --help'.");
+    };
+    hosts.retain(|host| !host.role.is_excluded());
+    let cells = |host: &Host| {
+        let scope = if host.projects.is_empty() {
+            "any project".to_owned()
+        } else {
+            host.projects.join(", ")
+        };
+        [
+            host.nick_name.clone(),
+            host.role.to_string(),
+            scope,
+            host.grants.to_string(),
+        ]
+    };
+    let table = table::render(["NAME", "ROLE", "SCOPE", "GRANTS"], hosts.iter().map(cells));
+    let object = |host: &Host| json!({"name": host.nick_name, "role": host.role, "projects": host.projects, "grants": host.grants});
+    format.print(
+        &json!({"hosts": Vec::from_iter(hosts.iter().map(object))}),
+        &table,
+    );
     Ok(())
 }
 

@@ -13,6 +13,8 @@ use weave_tests::{policy, reachability};
 use crate::released::ensure_release_build_as_root;
 use crate::shell::heading;
 
+/// Number of simulated clusters that a hostile member attacks.
+const HOSTILE_SEEDS: usize = 200;
 #[derive(clap::Args)]
 pub struct Args {
     /// Duration of each part, in minutes
@@ -108,6 +110,9 @@ pub fn run(args: &Args) -> Result<()> {
         heading(&format!("Simulated clusters for {minutes} minutes"));
         let time = Duration::from_secs_f64(minutes * 60.0);
         println!("{}", weave_sim::soak(time, seed_from_clock())?);
+        let first = seed_from_clock();
+        (first..).take(HOSTILE_SEEDS).for_each(weave_sim::hostile::run);
+        println!("hostile member: no harm in {HOSTILE_SEEDS} runs from seed {first}");
         println!("{}", weave_sim::ephemeral::churn(seed_from_clock(), 5000));
     }
     sleeve

@@ -80,6 +80,13 @@ impl World<Daemon> {
                 name,
                 unless_removed: false,
             },
+            ClientRequest::NameAddress(name, addr) => Request::AddName {
+                owner: NAME_OWNER.to_owned(),
+                scope: Default::default(),
+                addr: std::net::Ipv4Addr::from(addr).into(),
+                name,
+                unless_removed: false,
+            },
             ClientRequest::Name { name, exists: false } => Request::RemoveNames(Filter {
                 name: Some(name),
                 ..Filter::default()
@@ -134,7 +141,7 @@ impl World<Daemon> {
             (_, Err(RequestError::Cancelled)) => {}
             // The client has released the owner's addresses meanwhile, so it uses none of them.
             (_, _) if pending.is_withdrawn => {}
-            (ClientRequest::Network(_), Ok(_)) => {}
+            (ClientRequest::Network(_) | ClientRequest::NameAddress(..), Ok(_)) => {}
             (
                 ClientRequest::Network(_) | ClientRequest::AllocateIn(..),
                 Err(RequestError::BadRequest(why)),

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use serde_json::json;
-use weave_membership::roster::{Hex, Purpose};
+use weave_membership::roster::Hex;
 use weave_mesh::core::Input;
 use weave_mesh::message::{Envelope, Message};
 use weave_node::TrustRequest;
@@ -33,11 +33,7 @@ fn wait_session(net: &mut Net, expected: Option<bool>) {
 
 /// Passes a message to [`A`] that the hub says is from [`B`].
 fn forge(net: &mut Net, message: &weave_paths::message::Message) {
-    let content = json!({"from": name(B), "to": name(A), "message": message});
-    let text = match net.world.nodes[HUB].saved_credentials() {
-        Some(credentials) => credentials.key.sign(Purpose::Indirect, &content),
-        None => content.to_string(),
-    };
+    let text = json!(message).to_string();
     let envelope = Envelope {
         channel: "weave-distant".to_owned(),
         source: name(B),

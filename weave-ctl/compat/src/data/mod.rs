@@ -103,6 +103,7 @@ fn parse(file: &[u8]) -> Result<Legacy, Reason> {
             ring,
             owned: item("ownedAddresses").map(owned).transpose()?.unwrap_or_default(),
             voter: None,
+            delegations: Default::default(),
         });
     }
     if let Some(peers) = item("directPeers") {

@@ -16,8 +16,11 @@
 //! - An address is recorded for at most one ID.
 //! - New addresses come only from ranges that the ring assigns to this peer.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use super::blocks::Blocks;
-use super::leases::Leases;
+use super::delegations::Delegations;
 use super::removal::Removals;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -25,6 +28,7 @@ use tracing::{debug, info};
 use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range};
 use weave_types::name::PeerName;
+use weave_types::network::Networks;
 
 use super::bootstrap::Bootstrap;
 use super::conflicts::Conflicts;
@@ -40,7 +44,7 @@ use super::paxos::{NodeId, Paxos, Voter};
 use super::peers::Peers;
 use super::persist::Saved;
 pub use super::persist::{Changes, Persisted};
-use super::ring::Ring;
+use super::ring::{Entry, Ring};
 use super::space::{Space, merge_adjacent};
 
 /// Name of the mesh channel.
@@ -86,7 +90,9 @@ pub struct Allocator {
     /// Takeovers by `rmpeer`.
     pub(super) removals: Removals,
     pub(super) blocks: Blocks,
-    pub(super) leases: Leases,
+    pub(super) delegations: Delegations,
+    /// Named networks, in which members have quotas.
+    pub(super) networks: Arc<Networks>,
     pub(super) saved: Saved,
     /// Half of the allocation range without named networks, while the other half has some.
     pub(super) default_half: Option<Cidr>,
@@ -107,6 +113,8 @@ pub(super) struct Lifecycle {
     pub(super) had_ring: bool,
     /// Whether the addresses of all attached containers are claimed.
     pub(super) knows_attached: bool,
+    /// Whether this host, if it is ephemeral, may use its addresses.
+    pub(super) has_lease: bool,
 }
 
 impl Allocator {
@@ -132,7 +140,8 @@ impl Allocator {
             ownership: Ownership::default(),
             removals: Removals::default(),
             blocks: Blocks::default(),
-            leases: Leases::default(),
+            delegations: Delegations::new(config.allocation_range.range(), BTreeMap::new()),
+            networks: Arc::default(),
             saved: Saved::default(),
             default_half: None,
             config,
@@ -171,6 +180,7 @@ impl Allocator {
             mut ring,
             owned,
             voter,
+            delegations,
         } = persisted;
         let name = self.config.name;
         let mut discard = |why: String| {
@@ -182,7 +192,7 @@ impl Allocator {
             return None;
         }
         let allocation_range = self.ring.range;
-        let nothing = voter.is_none() && owned.is_empty();
+        let nothing = voter.is_none() && owned.is_empty() && delegations.is_empty();
         if ring.is_empty() && (nothing || ring.range != allocation_range) {
             discard("No valid persisted data".to_owned());
             return voter;
@@ -204,6 +214,7 @@ impl Allocator {
             self.ownership = Ownership::loaded();
         }
         self.ring = ring;
+        self.delegations = Delegations::new(allocation_range, delegations);
         self.owned = Owned::from_records(owned);
         self.rebuild();
         voter
@@ -214,7 +225,9 @@ impl Allocator {
     pub fn take_changes(&mut self) -> Option<Changes> {
         let voter = self.bootstrap.paxos.as_ref().and_then(Paxos::voter);
         let owned = self.owned.take_changes();
-        self.saved.advance(self.config.name, &self.ring, owned, voter)
+        let delegations = self.delegations.take_unsaved();
+        self.saved
+            .advance(self.config.name, &self.ring, (owned, delegations), voter)
     }
 
     /// Ends each operation: adjusts the address space to the ring, updates the ring's free counts, and replies to
@@ -230,7 +243,18 @@ impl Allocator {
         if self.lifecycle.read_only {
             return;
         }
-        self.ring.report_free(|range| self.space.recount_free(range));
+        if !self.has_host_keys() {
+            self.ring.report_free(|range| self.space.recount_free(range));
+            return;
+        }
+        // The versions are those of the delegations.
+        for index in 0..self.ring.entries.len() {
+            let Entry { token, peer, .. } = self.ring.entries[index];
+            if peer == self.config.name {
+                let parts = self.ring.parts(token, self.ring.next_token(index));
+                self.ring.entries[index].free = parts.map(|range| self.space.recount_free(range)).sum();
+            }
+        }
     }
 
     /// Adjusts the address space to the ranges that the ring assigns to this peer.
@@ -288,7 +312,8 @@ impl Allocator {
         self.announce_addresses(out.now());
         self.track_owners(out);
         self.take_over_expired(out);
-        self.join_entries(out);
+        self.administer(out);
+        self.report_usage(out);
         self.blocks.awaited.clear();
         self.blocks.refused.clear();
         self.finish_adoptions(Some(out.now()));

@@ -11,7 +11,6 @@ use weave_types::address::{Cidr, Range};
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::gossip::broadcast;
 use super::message::Unicast;
 use super::mode::InitMode;
 use super::ring::Entry;
@@ -66,7 +65,21 @@ impl Allocator {
             .saturating_add(waiting as u32);
         let smallest = (size / FIRST_BLOCK).clamp(MIN_BLOCK, FIRST_BLOCK);
         let largest = (size / 8).clamp(smallest, MAX_BLOCK);
-        needed.clamp(smallest, largest).next_power_of_two()
+        needed
+            .max(self.fair_share(size))
+            .clamp(smallest, largest)
+            .next_power_of_two()
+    }
+
+    /// Returns the size of the reserves with which the permanent members together have about a quarter of a subnet of `size`
+    /// addresses. The admins have the rest, and may be down.
+    fn fair_share(&self, size: u32) -> u32 {
+        let Some(members) = self.members().filter(|_| !self.is_ephemeral()) else {
+            return 0;
+        };
+        let permanent = members.all().filter(|host| host.lease.is_none()).count();
+        let share = size / 4 / u32::try_from(permanent).unwrap_or(u32::MAX).max(1);
+        share.checked_ilog2().map_or(0, |log| 1 << log)
     }
 
     /// Asks a peer for `count` addresses of a subnet. Returns whether a route leads there.
@@ -87,9 +100,12 @@ impl Allocator {
             return;
         }
         let count = self.block_size(subnet);
-        let donors = self.ring.peers_with_space(subnet.host_range(), &mut self.rng);
+        let mut donors = self.ring.peers_with_space(subnet.host_range(), &mut self.rng);
+        // A member could give one block to two hosts. After a tick it is asked all the same, as the admin may hang.
+        let is_new = self.pending.allocates_since.is_none();
+        donors.sort_by_key(|donor| !(is_new && self.is_admin(*donor)));
         // Free counts are estimates, so after a tick all donors have their chance.
-        let lessor = self.lessor().filter(|_| self.pending.allocates_since.is_none());
+        let lessor = self.lessor().filter(|_| is_new);
         let lessor = lessor.filter(|lessor| self.donor(out, subnet, count) == Some(*lessor));
         let donors = lessor.into_iter().chain(donors);
         let mut donors = donors.filter(|donor| !self.blocks.refused.contains(&(*donor, subnet)));
@@ -111,7 +127,7 @@ impl Allocator {
     }
 
     /// Returns a reachable, permanent weave host with a range in the subnet that has at least `least` free addresses: this
-    /// host's lessor, to which blocks return, or else the one with the most.
+    /// host's lessor, to which blocks return, or else the admin or other host with the most.
     fn donor(&self, out: &dyn ChannelContext, subnet: Cidr, least: u32) -> Option<PeerName> {
         let all = self.ring.range;
         let range = span(
@@ -125,7 +141,8 @@ impl Allocator {
         let parts = self.ring.within(range);
         let free = parts.map(|(part, entry)| (entry.free.min(part.size()), entry));
         let enough = free.filter(|(free, entry)| *free >= least && self.is_partner(out, entry));
-        let best = enough.max_by_key(|(free, entry)| (Some(entry.peer) == lessor, *free));
+        let best =
+            enough.max_by_key(|(free, entry)| (Some(entry.peer) == lessor, self.is_admin(entry.peer), *free));
         best.map(|(_, entry)| entry.peer)
     }
 
@@ -233,60 +250,44 @@ impl Allocator {
         let us = self.config.name;
         let ours = self.ring.spans().filter(|(_, entry)| entry.peer == us);
         let ours = Vec::from_iter(ours.map(|(block, _)| block));
-        let mut has_returned = false;
         for block in ours {
             if kept.is_some_and(|kept| kept.overlaps(block)) || !self.is_surplus(block, subnets) {
                 continue;
             }
-            let source = self
-                .source_of_block(block)
-                .filter(|entry| self.is_partner(out, entry));
-            let receiver = self.lessor().or(source.map(|entry| entry.peer));
-            if let Some(receiver) = receiver.filter(|receiver| out.is_known(*receiver)) {
+            if let Some(receiver) = self
+                .receiver_of(out, block)
+                .filter(|receiver| out.is_known(*receiver))
+            {
                 debug!(range = %block, peer = %receiver, "returning unused address space");
                 self.space.remove(block);
-                self.grant(block, receiver);
-                has_returned = true;
+                self.grant(out, block, receiver);
+                self.finish();
             }
-        }
-        if has_returned {
-            broadcast(out);
-            self.finish();
         }
     }
 
-    /// Joins adjacent entries of this host, except for blocks that it may yet return to another.
-    pub(super) fn join_entries(&mut self, out: &dyn ChannelContext) {
-        let us = self.config.name;
-        if !self.has_host_keys() || self.is_ephemeral() || !self.may_rearrange() {
-            return;
+    /// Returns the host to which an unused block returns.
+    fn receiver_of(&self, out: &dyn ChannelContext, block: Range) -> Option<PeerName> {
+        if !self.has_host_keys() {
+            let source = self
+                .source_of_block(block)
+                .filter(|entry| self.is_partner(out, entry));
+            return source.map(|entry| entry.peer);
         }
-        // A host that has met no other owner may have an outdated ring, which must not prevail.
-        let others = self
-            .ring
-            .entries
-            .iter()
-            .filter(|e| e.peer != us && e.lessor != Some(us));
-        let mut others = others.peekable();
-        if others.peek().is_some() && !others.any(|entry| out.is_known(entry.peer)) {
-            return;
-        }
-        let mut index = 1;
-        while let Some([previous, entry]) = self.ring.entries.get(index - 1..=index) {
-            let end = self
-                .ring
-                .entries
-                .get(index + 1)
-                .map_or(self.ring.range.end, |next| next.token);
-            let is_borrowed = || {
-                let source = self.source_of_block(span(entry.token, end));
-                source.is_some_and(|source| source.peer != us && source.lessor.is_none())
-            };
-            if previous.peer == us && entry.peer == us && !is_borrowed() {
-                self.ring.join_with_previous(index);
-            } else {
-                index += 1;
-            }
-        }
+        let is_returned = block.size() <= MAX_BLOCK && !self.is_admin(self.config.name);
+        self.lessor()
+            .or_else(|| self.reachable_admin(out).filter(|_| is_returned))
+    }
+
+    /// Returns the other admin with the most free addresses that is reachable.
+    pub(super) fn reachable_admin(&self, out: &dyn ChannelContext) -> Option<PeerName> {
+        let admins = self.members()?.roster().admins().map(|admin| admin.name);
+        let free = |admin: &PeerName| {
+            let entries = self.ring.entries.iter().filter(|entry| entry.peer == *admin);
+            entries.map(|entry| entry.free).sum::<u32>()
+        };
+        admins
+            .filter(|admin| *admin != self.config.name && out.is_known(*admin))
+            .max_by_key(free)
     }
 }

@@ -140,6 +140,9 @@ impl Allocator {
 
     /// Returns whether there is no ring, and a request for an address can be expected to create one without delay.
     pub(super) fn can_create_ring(&self, out: &dyn ChannelContext) -> bool {
+        if self.has_host_keys() {
+            return self.ring.is_empty() && self.is_first_signer(out) && !self.lifecycle.had_ring;
+        }
         if self.bootstrap.paxos.is_none() || self.lifecycle.had_ring {
             return false;
         }
@@ -154,6 +157,9 @@ impl Allocator {
 
     /// Proposes a ring as soon as the topology is complete. An observer asks other peers for their ring.
     pub(super) fn propose(&mut self, out: &mut dyn ChannelContext) {
+        if self.has_host_keys() {
+            return self.create_signed_ring(out);
+        }
         if self.awaits_cluster(out) || self.bootstrap.paxos.is_some() && !self.may_vote(out) {
             return;
         }

@@ -22,6 +22,9 @@ use super::versions::Announced;
 /// Placeholder for queued gossip, which is encoded from the current state when it is sent.
 struct CurrentState;
 
+/// Range that nobody owns. A request for it asks only for an answer.
+pub(super) const NOWHERE: Range = Range { start: 0, end: 1 };
+
 /// Minimum time between two log lines about unusable messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -30,6 +33,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct Gossip {
     pub(crate) announced: Announced,
     pub(crate) initial_sync: InitialSync,
+    /// Whether a neighbour has had no delegations that this host lacks, or has sent them.
+    pub(crate) has_compared_delegations: bool,
     skipped: Skipped,
 }
 
@@ -69,7 +74,7 @@ impl Allocator {
     }
 
     pub(super) fn send_state(&mut self, out: &mut dyn ChannelContext, to: PeerName) {
-        if self.in_conflict(to) {
+        if self.in_conflict(to) || self.has_host_keys() {
             return;
         }
         self.report_free();
@@ -81,6 +86,9 @@ impl Allocator {
     /// Handles a received state. `sender` is known for broadcasts and unicasts only. Returns whether the
     /// whole state was usable.
     fn on_state(&mut self, out: &mut dyn ChannelContext, sender: Option<PeerName>, state: State) -> bool {
+        if self.has_host_keys() {
+            return false;
+        }
         if let Some(Err(error)) = state.ring.as_ref().map(Ring::check) {
             self.skip(out, &error.to_string());
             return false;
@@ -209,20 +217,52 @@ impl Allocator {
         if self.ring.is_empty() || from == self.config.name || must_wait {
             return;
         }
-        match self.donate(range, count) {
+        // The requester has yet to hear of the new owner, whom it then asks.
+        let is_passed_on = range.size() == 1
+            && self.ring.range.contains(range.start)
+            && self.ring.owner(range.start) != Some(self.config.name);
+        if is_passed_on && self.has_host_keys() {
+            return;
+        }
+        // The requester of an ephemeral host sees the new owner, and asks there.
+        let receiver = self.lessor().unwrap_or(from);
+        match self
+            .donate_to(from, range, count)
+            .filter(|chunk| self.grant(out, *chunk, receiver))
+        {
             Some(chunk) => {
-                // The requester of an ephemeral host sees the new owner, and asks there.
-                let receiver = self.lessor().unwrap_or(from);
                 debug!(range = %chunk, peer = %receiver, "granting address space");
-                self.grant(chunk, receiver);
                 self.conflicts.duplicates.reserved.remove(&chunk.start);
-                broadcast(out);
             }
             None => {
                 let _ = self.send(out, from, &Unicast::SpaceDenied(range));
             }
         }
         self.send_state(out, from);
+    }
+
+    /// Assigns a range that this peer has taken out of its space to another one, and tells all peers. Returns false if that
+    /// is not possible; the range then returns to the space with the end of the operation.
+    pub(super) fn grant(&mut self, out: &mut dyn ChannelContext, range: Range, to: PeerName) -> bool {
+        if self.has_host_keys() {
+            return self.delegate(out, &[range], self.config.name, to);
+        }
+        self.ring.grant(range, to);
+        broadcast(out);
+        true
+    }
+
+    /// Like [`Self::donate`], with the largest block that the requester may have.
+    fn donate_to(&mut self, requester: PeerName, range: Range, mut count: Option<u32>) -> Option<Range> {
+        loop {
+            let chunk = self.donate(range, count)?;
+            if self.may_receive(requester, chunk) {
+                return Some(chunk);
+            }
+            self.space.extend(&[chunk]);
+            count = Some(chunk.size() / 2).filter(|half| *half > 0);
+            count?;
+        }
     }
 
     /// Takes a block of free addresses in `range` out of this peer's space, for another peer. Returns `None` if there
@@ -271,6 +311,13 @@ impl Channel for Allocator {
             Ok(Unicast::RingUpdate(state)) => {
                 self.on_state(out, Some(from), state);
             }
+            Ok(Unicast::Delegation(line)) => {
+                self.delegations.receive_directly(out, &line);
+                self.follow_delegations(out);
+            }
+            Ok(Unicast::SpaceDenied(NOWHERE)) if self.has_host_keys() => {
+                self.lifecycle.heir.take_if(|heir| *heir == from);
+            }
             Ok(Unicast::SpaceDenied(range)) => {
                 self.on_space_denied(out.now(), from, range);
                 self.on_block_refused(out, from, range);
@@ -300,7 +347,7 @@ impl Channel for Allocator {
         let had_ring = self.has_ring();
         if let Some(state) = self.decode_state(out, payload) {
             self.on_state(out, None, state);
-            if let Some(neighbour) = out.neighbour() {
+            if let Some(neighbour) = out.neighbour().filter(|_| !self.has_host_keys()) {
                 self.gossip.initial_sync.mark_synchronised(neighbour.name);
             }
         }
@@ -311,7 +358,7 @@ impl Channel for Allocator {
     }
 
     fn full_state(&mut self, _: &mut dyn ChannelContext) -> Option<GossipData> {
-        Some(current_state())
+        (!self.has_host_keys()).then(current_state)
     }
 
     fn merge(&self, _: GossipData, new: GossipData) -> GossipData {
@@ -335,7 +382,7 @@ impl Channel for Allocator {
         // a conflict, since only the full state shows when the conflict is over. A refusal by a Weave Net peer is an
         // exception: that peer's ring is already merged here, and its own gossip shows when the refusal ends.
         let merged = self.conflicts.rings.iter().all(|c| c.kind == Kind::Refused);
-        (!self.ring.is_empty() && merged).then_some(self)
+        (!self.ring.is_empty() && merged || self.has_host_keys()).then_some(self)
     }
 
     fn on_peer_removed(&mut self, _: &mut dyn ChannelContext, peer: PeerName, nickname: &str) {

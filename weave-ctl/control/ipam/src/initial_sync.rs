@@ -63,6 +63,10 @@ impl Allocator {
     pub(super) fn check_initial_sync(&mut self, out: &mut dyn ChannelContext) {
         let next_check = self.gossip.initial_sync.next_check;
         if next_check.is_some_and(|at| at <= out.now()) && self.is_synchronised(out) {
+            if self.has_host_keys() && self.bootstrap.ring_needed {
+                self.create_signed_ring(out);
+            }
+            self.administer(out);
             self.retry_pending(out);
         }
     }

@@ -5,54 +5,34 @@
 //! - An ephemeral host gives space to nobody but its lessor, so a takeover by the lessor takes nothing from a third host.
 //! - An ephemeral host without a lease allocates nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::hash;
-use weave_types::address::Range;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
 use super::space::merge_adjacent;
 
-/// Hosts that the roster lists, each with its lessor if it is ephemeral.
-pub type Hosts = BTreeMap<PeerName, Option<PeerName>>;
-
-/// The allocator's view of the roster and of this host's lease.
-#[derive(Debug, Default)]
-pub(super) struct Leases {
-    /// `None` unless only host keys count.
-    hosts: Option<Hosts>,
-    has_lease: bool,
-}
-
 impl Allocator {
-    /// Sets the hosts of a cluster in which only host keys count.
-    pub fn set_hosts(&mut self, hosts: Hosts) {
-        self.ownership.unreachable.retain(|peer| hosts.contains_key(peer));
-        self.leases.hosts = Some(hosts);
-    }
-
     /// Sets whether this host, if it is ephemeral, may use its addresses.
     pub fn set_has_lease(&mut self, out: &mut dyn ChannelContext, has_lease: bool) {
-        if std::mem::replace(&mut self.leases.has_lease, has_lease) != has_lease {
+        if std::mem::replace(&mut self.lifecycle.has_lease, has_lease) != has_lease {
             self.retry_pending(out);
             self.finish();
         }
     }
 
-    pub(super) fn has_host_keys(&self) -> bool {
-        self.leases.hosts.is_some()
-    }
-
     /// Returns whether it is known on what terms a peer gets space.
     pub(super) fn knows_terms_of(&self, peer: PeerName) -> bool {
-        let hosts = self.leases.hosts.as_ref();
-        hosts.is_none_or(|hosts| hosts.contains_key(&peer))
+        self.members().is_none_or(|members| members.is_listed(peer))
     }
 
     pub(super) fn lessor_of(&self, peer: PeerName) -> Option<PeerName> {
-        *self.leases.hosts.as_ref()?.get(&peer)?
+        let members = self.members()?;
+        // A revoked host must not go on without a lease.
+        let own = members.credentials().own().filter(|_| peer == self.config.name);
+        Some(members.roster().lessor_of(own.or(members.get(peer))?)?.name)
     }
 
     pub(super) fn lessor(&self) -> Option<PeerName> {
@@ -67,16 +47,7 @@ impl Allocator {
 
     /// Returns whether allocation is paused, because this host's space may be taken over.
     pub(super) fn is_paused(&self) -> bool {
-        !self.leases.has_lease && self.is_ephemeral()
-    }
-
-    /// Assigns a range of this peer to another one.
-    pub(super) fn grant(&mut self, range: Range, to: PeerName) {
-        self.ring.grant(range, to);
-        let lessor = self.lessor_of(to);
-        for entry in self.ring.entries.iter_mut().filter(|e| range.contains(e.token)) {
-            entry.lessor = lessor;
-        }
+        !self.lifecycle.has_lease && self.is_ephemeral()
     }
 
     /// Returns a hash of the addresses that the ring assigns to a peer.

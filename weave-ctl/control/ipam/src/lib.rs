@@ -8,8 +8,11 @@
 //! owner of a range can change it, so no address is allocated twice.
 //!
 //! **Blocks.** A peer asks for about as many addresses as it uses already, keeps a reserve, and returns the rest
-//! (`blocks.rs`). With host keys, it joins its adjacent entries, so that the ring shrinks again (`eras.rs`). The space of
-//! an ephemeral host is leased from an admin, who takes it over when the lease has ended (`leases.rs`).
+//! (`blocks.rs`).
+//!
+//! **With host keys** the ring is neither voted on nor gossiped. Each host derives it from signed delegations (`signed.rs`),
+//! which begin with an admin that owns everything. A member gets at most half of a subnet (`quota.rs`). The space of an
+//! ephemeral host is leased from an admin, who takes it over when the lease has ended (`leases.rs`).
 //!
 //! **First division.** The range is divided by a vote (`bootstrap.rs`), or by `--ipalloc-init seed=…`. The vote
 //! includes all peers in the topology, and waits until the topology has stopped growing. Weave Net instead required a
@@ -52,8 +55,8 @@ mod bootstrap;
 mod conflict_tests;
 pub(crate) mod conflicts;
 mod containers;
+pub mod delegations;
 mod duplicates;
-mod eras;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gossip;
@@ -71,11 +74,13 @@ mod ownership;
 pub mod paxos;
 mod peers;
 pub mod persist;
+mod quota;
 mod read_only;
 mod removal;
 pub mod ring;
 #[cfg(test)]
 mod ring_tests;
+mod signed;
 #[cfg(test)]
 mod sim;
 pub(crate) mod sizes;

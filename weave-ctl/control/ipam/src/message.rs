@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 
 use weave_mesh::gob::{Decoder, Fields, GobError, Type, Value, encode, put_bytes, put_uint};
-use weave_mesh::reconcile::wire::Reader;
 use weave_types::address::Range;
 use weave_types::name::PeerName;
 
-use super::eras::read_extension;
 use super::paxos::{Accepted, Claims, MAX_NODES, NodeId, Nodes, Proposal};
 use super::ring::{Entry, MAX_ENTRIES, Ring};
 
@@ -37,6 +35,8 @@ pub(crate) enum Unicast {
     RingUpdate(State),
     /// Refusal: the sender has no free space in the range.
     SpaceDenied(Range),
+    /// Signed delegation to the receiver. It is sent only in a cluster with host keys, as Weave Net hangs at an unknown kind.
+    Delegation(Vec<u8>),
 }
 
 /// Error for a payload that cannot be decoded.
@@ -116,30 +116,20 @@ impl State {
             put_node(Fields::new(out), node).end();
             put_claims(Fields::new(out), claims).end();
         };
-        let mut payload = encode(&STATE, |out| {
+        encode(&STATE, |out| {
             Fields::new(out)
                 .int(unix_now)
                 .map(Some(self.nicknames.iter()), nickname)
                 .map(self.paxos.as_ref().map(Nodes::iter), vote)
                 .child(self.ring.as_ref(), put_ring)
                 .end()
-        });
-        if let Some(ring) = &self.ring {
-            ring.write_extension(&ring.entries, &mut payload);
-        }
-        payload
+        })
     }
 
     /// Decodes a state like [`State::decode`], together with the sender's clock (Unix time in seconds).
     pub(crate) fn decode_with_clock(payload: &[u8]) -> Result<(Self, i64), MessageError> {
-        let mut decoder = Decoder::new(payload);
-        let value = decoder.require("IPallocation state")?;
-        let mut state = Self::from_value(&value)?;
-        if let Some(ring) = &mut state.ring {
-            let extension = read_extension(Reader(decoder.rest()), &mut ring.entries);
-            extension.map_err(|_| MessageError::OutOfRange("the extension of the ring"))?;
-        }
-        Ok((state, value.int("Now")?))
+        let value = Decoder::new(payload).require("IPallocation state")?;
+        Ok((Self::from_value(&value)?, value.int("Now")?))
     }
 
     /// Decodes a state. Skips invalid nicknames and voters; fails on an invalid ring.
@@ -189,6 +179,7 @@ impl Unicast {
             }
             Self::RingUpdate(state) => (1, state.encode(unix_now)),
             Self::SpaceDenied(range) => (2, encode_range(*range)),
+            Self::Delegation(line) => (3, line.clone()),
         };
         [&[kind], rest.as_slice()].concat()
     }
@@ -203,6 +194,7 @@ impl Unicast {
             }),
             1 => Ok(Self::RingUpdate(State::decode(rest)?)),
             2 => Ok(Self::SpaceDenied(decode_range(rest)?.0)),
+            3 => Ok(Self::Delegation(rest.to_vec())),
             _ => Err(MessageError::UnknownKind),
         }
     }
@@ -356,7 +348,6 @@ pub fn decode_ring(value: &Value<'_>) -> Result<Ring, MessageError> {
             peer: name(value)?,
             version: uint32(value, "Version")?,
             free: uint32(value, "Free")?,
-            era: 0,
             lessor: None,
         })
     };
@@ -407,7 +398,6 @@ mod tests {
             peer,
             version: 0,
             free: 524_288,
-            era: 0,
             lessor: None,
         };
         let other = peer(0x8a3e_3e3e_3e3e);

@@ -1,8 +1,10 @@
 //! What named networks need from the allocator (control.md 11).
 
+use std::sync::Arc;
+
 use weave_mesh::channel::ChannelContext;
 use weave_types::address::Cidr;
-use weave_types::network;
+use weave_types::network::{self, Networks};
 
 use super::allocator::Allocator;
 use super::ring::Ring;
@@ -39,8 +41,10 @@ impl Allocator {
         recorded.chain(claimed).chain(lost).chain(foreign)
     }
 
-    /// Sets the half of the allocation range that has named networks. Subnets that span both halves get no addresses there.
-    pub fn set_network_half(&mut self, half: Option<Cidr>) {
+    /// Sets the named networks, and the half of the allocation range that has them. Subnets that span both halves get no
+    /// addresses there.
+    pub fn set_networks(&mut self, networks: Arc<Networks>, half: Option<Cidr>) {
+        self.networks = networks;
         self.default_half = half.and_then(|half| network::pool(self.config.allocation_range, half));
     }
 

@@ -79,6 +79,14 @@ pub enum IpamError {
          Stop it first ('weave reset' on it hands its addresses over), or use 'weave rmpeer --force'"
     )]
     StillConnected(String),
+    /// Takeover on a member of a cluster with host keys.
+    #[error("only an admin can take over the addresses of another host: run this on one, see 'weave hosts'")]
+    NotAdmin,
+    /// Subnet of which this host has its share, and the nickname of the host.
+    #[error(
+        "this host has its share of {0}, which is half of the addresses: to lift the limit, run 'weave grant {1} --no-quota' on an admin"
+    )]
+    Quota(Cidr, String),
     /// Peer that another host is removing at the same time.
     #[error(
         "{1} is taking over from {0} at this moment, or has just done so; run rmpeer on one host only, and see \
@@ -266,8 +274,17 @@ impl Allocator {
             self.record(id, allocate.kind, cidr);
             return Some(Reply::Allocated(cidr));
         }
+        if let Some(error) = self.quota_error(hosts.start).filter(|_| !self.ring.is_empty()) {
+            return Some(Reply::Failed(error));
+        }
         self.request_space(out, source);
         None
+    }
+
+    /// Returns the error for a further address next to `addr`, if no donor would give it to this host.
+    fn quota_error(&self, addr: Address) -> Option<IpamError> {
+        let subnet = self.exceeded_quota(self.config.name, single(addr))?;
+        Some(IpamError::Quota(subnet, self.config.nickname.clone()))
     }
 
     /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space, and returns whether it was.
@@ -373,6 +390,12 @@ impl Allocator {
                 return None;
             }
             return Some(self.claim_local(claim));
+        }
+        if let Some(error) = self
+            .quota_error(addr)
+            .filter(|_| !claim.options.no_error_on_unknown)
+        {
+            return Some(Err(error));
         }
         let reason = self
             .send(out, owner, &Unicast::SpaceRequest(single(addr)))

@@ -69,14 +69,14 @@ impl Allocator {
         orphans.map(|(id, cidr)| (id.to_owned(), cidr)).collect()
     }
 
-    /// Returns the addresses that an ephemeral host keeps asking for, although their new owners have refused.
+    /// Returns the addresses that a host with a key keeps asking for, although their new owners have refused.
     pub(super) fn refused_orphans(&self) -> Vec<LostAddress> {
         let refused = |(id, cidr): (String, Cidr)| {
             let request = self
                 .orphans
                 .requests
                 .get(&cidr.addr)
-                .filter(|_| self.is_ephemeral())?;
+                .filter(|_| self.has_host_keys())?;
             Some(LostAddress {
                 id,
                 cidr,
@@ -152,8 +152,8 @@ impl Allocator {
         let Some((id, cidr)) = self.owned.addresses().find(|(_, c)| c.addr == addr) else {
             return;
         };
-        // An ephemeral host keeps the container disconnected, and connects it again if the address becomes free.
-        if self.is_ephemeral() && (id == EXPOSE || self.containers.attached.contains(&addr)) {
+        // With host keys, other hosts drop the container's packets. They pass again if the address becomes free.
+        if self.has_host_keys() && (id == EXPOSE || self.containers.attached.contains(&addr)) {
             return;
         }
         let id = id.to_owned();

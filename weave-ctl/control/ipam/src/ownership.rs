@@ -3,9 +3,8 @@
 //!
 //! Only an unreachable peer can lose ranges to a takeover. A peer that has been in contact with all other
 //! owners therefore rejects a change of ownership by publishing a newer entry, so that wrong information from
-//! one peer does not persist.
+//! one peer does not persist. With host keys, signatures do that (`signed.rs`).
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -95,8 +94,7 @@ impl Allocator {
     fn merge_policy(&self, out: &dyn ChannelContext) -> MergePolicy<'_> {
         let owner_returned = self.ownership.unreachable.iter().any(|peer| out.is_known(*peer));
         let takeover_possible = Some(out.now()) < self.ownership.takeover_possible_until;
-        let yields = self.lifecycle.departed || self.is_ephemeral();
-        if self.ownership.loaded || owner_returned || takeover_possible || yields {
+        if self.ownership.loaded || owner_returned || takeover_possible || self.lifecycle.departed {
             MergePolicy::AcceptNewOwner
         } else {
             MergePolicy::KeepOwned(&self.ownership.recent)
@@ -111,41 +109,13 @@ impl Allocator {
         new.map(|(range, _)| range).collect()
     }
 
-    /// Returns this peer's ring and another one without the entries of past eras, and the other's entries that this peer has
-    /// overruled with a new era.
-    fn settle_eras<'a>(
-        &self,
-        theirs: &'a Ring,
-        policy: MergePolicy<'_>,
-    ) -> Result<(Ring, Cow<'a, Ring>, Vec<Entry>), RingError> {
-        let mut ours = self.ring.clone();
-        let is_comparable = !ours.is_empty() && !theirs.is_empty() && ours.range == theirs.range;
-        if !is_comparable || !ours.has_eras() && !theirs.has_eras() {
-            return Ok((ours, Cow::Borrowed(theirs), Vec::new()));
-        }
-        theirs.check()?;
-        if !self.has_host_keys() && !theirs.has_eras() {
-            // The cluster has given up its host keys, and Weave Net may have joined.
-            let theirs = ours.with_our_eras(theirs);
-            return Ok((ours, Cow::Owned(theirs), Vec::new()));
-        }
-        let overruled = match policy {
-            MergePolicy::KeepOwned(recent) => ours.defend_eras(theirs, recent),
-            _ => Vec::new(),
-        };
-        let (ours, theirs) = ours.in_latest_eras(theirs);
-        Ok((ours, Cow::Owned(theirs), overruled))
-    }
-
     /// Returns the result of merging another peer's ring into this peer's, without applying it. Fails if the rings
     /// contradict each other, or if a correction would exceed [`CORRECTION_RATE`].
     pub(super) fn try_merge(&self, out: &dyn ChannelContext, theirs: &Ring) -> Result<Merged, RingError> {
         let in_use = |range: Range| self.space.count_free(range) != range.size();
         let us = self.config.name;
-        let merge_policy = self.merge_policy(out);
-        let (mut ring, theirs, overruled) = self.settle_eras(theirs, merge_policy)?;
-        let has_new_era = ring.entries != self.ring.entries;
-        let changed = ring.merge_with_policy(&theirs, in_use, merge_policy)? || has_new_era;
+        let mut ring = self.ring.clone();
+        let changed = ring.merge_with_policy(theirs, in_use, self.merge_policy(out))?;
         let given = theirs.entries.iter().filter(|e| changed && e.peer != us);
         let corrected: Vec<&Entry> = given
             .filter(|theirs| {
@@ -155,7 +125,6 @@ impl Allocator {
                 let is_correction = is.is_some_and(|e| e.peer == us && e.version == next);
                 is_correction && was.is_none_or(|e| e.version != next)
             })
-            .chain(&overruled)
             .collect();
         let mut corrections = self.ownership.corrections;
         match corrected.first() {
@@ -188,7 +157,7 @@ impl Allocator {
 
     /// Records that the mesh lost contact with `peer`.
     pub(super) fn on_peer_unreachable(&mut self, peer: PeerName) {
-        if peer != self.config.name && self.ring.owns(peer) && self.knows_terms_of(peer) {
+        if peer != self.config.name && self.ring.owns(peer) && !self.has_host_keys() {
             self.ownership.unreachable.insert(peer);
         }
     }
@@ -203,6 +172,7 @@ impl Allocator {
     pub(super) fn track_owners(&mut self, out: &dyn ChannelContext) {
         let now = out.now();
         let us = self.config.name;
+        let is_gossiped = !self.has_host_keys();
         let ownership = &mut self.ownership;
         let returned = ownership.unreachable.extract_if(.., |peer| out.is_known(*peer));
         if returned.count() > 0 {
@@ -212,7 +182,7 @@ impl Allocator {
         let absent = owners.filter(|p| *p != us && !out.is_known(*p));
         let earlier = std::mem::take(&mut ownership.absent);
         for peer in absent {
-            ownership.unreachable.insert(peer);
+            ownership.unreachable.extend(is_gossiped.then_some(peer));
             ownership
                 .absent
                 .insert(peer, earlier.get(&peer).copied().unwrap_or(now));

@@ -62,7 +62,6 @@ fn a_peer_that_claims_all_ranges_gets_none() {
             peer: peer(LIAR),
             version,
             free: 0,
-            era: 0,
             lessor: None,
         };
         let ring = Ring {
@@ -126,7 +125,6 @@ fn wrong_ring(net: &Net, rng: &mut SmallRng) -> Ring {
             ring.entries.insert(
                 at,
                 Entry {
-                    era: 0,
                     lessor: None,
                     token,
                     peer,

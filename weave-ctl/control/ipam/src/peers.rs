@@ -36,7 +36,10 @@ impl Allocator {
     /// whose ring entries have not changed.
     pub(super) fn learn_owner_nicknames(&mut self, out: &dyn ChannelContext) {
         let owners = self.ring.owners().into_iter();
-        let named = owners.filter_map(|peer| Some((peer, out.nickname(peer)?)));
+        let named = owners.filter_map(|peer| {
+            let admitted = || Some(self.members()?.get(peer)?.nickname.clone());
+            Some((peer, out.nickname(peer).or_else(admitted)?))
+        });
         let named = named.filter(|(_, nickname)| !nickname.is_empty()).collect();
         self.learn_nicknames(named);
     }

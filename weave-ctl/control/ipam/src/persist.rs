@@ -26,6 +26,9 @@ pub struct Persisted {
     /// State of this peer as a voter, while a vote is under way.
     #[serde(default)]
     pub voter: Option<Voter>,
+    /// Signed delegations by number, in order of arrival.
+    #[serde(default)]
+    pub delegations: BTreeMap<u64, String>,
 }
 
 /// Part of the persistent state that rarely changes.
@@ -52,7 +55,12 @@ pub struct Changes {
     pub owned: BTreeMap<u64, Option<OwnedRecord>>,
     /// New voter state, if changed; the inner `None` means that the vote is over.
     pub voter: Option<Option<Voter>>,
+    /// Signed delegations by number; `None` for removed ones.
+    pub delegations: BTreeMap<u64, Option<String>>,
 }
+
+/// Changed records by number; `None` for removed ones.
+type Numbered<T> = BTreeMap<u64, Option<T>>;
 
 /// State at the last save, to compute the next change set.
 #[derive(Debug, Default)]
@@ -74,6 +82,7 @@ impl Persisted {
             ring: Ring::new(self.ring.range, peer),
             owned: self.owned,
             voter: None,
+            delegations: BTreeMap::new(),
         }
     }
 
@@ -89,6 +98,7 @@ impl Persisted {
             },
             owned: BTreeMap::new(),
             voter: None,
+            delegations: BTreeMap::new(),
         }
     }
 }
@@ -103,6 +113,11 @@ impl Changes {
             entries: state.ring.entries.iter().map(|e| (e.token, Some(*e))).collect(),
             owned: state.owned.into_iter().map(|(n, r)| (n, Some(r))).collect(),
             voter: Some(state.voter),
+            delegations: state
+                .delegations
+                .into_iter()
+                .map(|(n, line)| (n, Some(line)))
+                .collect(),
         }
     }
 
@@ -125,12 +140,8 @@ impl Changes {
         let mut entries: BTreeMap<Address, Option<Entry>> = old.collect();
         entries.extend(self.entries);
         state.ring.entries = entries.into_values().flatten().collect();
-        for (number, record) in self.owned {
-            match record {
-                Some(record) => state.owned.insert(number, record),
-                None => state.owned.remove(&number),
-            };
-        }
+        update(&mut state.owned, self.owned);
+        update(&mut state.delegations, self.delegations);
         if let Some(voter) = self.voter {
             state.voter = voter;
         }
@@ -157,19 +168,20 @@ impl Saved {
     }
 
     /// Returns the changes since the last call, `None` if nothing changed. The caller supplies the changed
-    /// address records and must save the result.
+    /// address records and delegations, and must save the result.
     pub(crate) fn advance(
         &mut self,
         peer: PeerName,
         ring: &Ring,
-        owned: BTreeMap<u64, Option<OwnedRecord>>,
+        (owned, delegations): (Numbered<OwnedRecord>, Numbered<String>),
         voter: Option<Voter>,
     ) -> Option<Changes> {
         let entries = difference(&self.entries, &ring.entries);
         let voter_changed = voter != self.voter;
         // Of the head, only changed seeds cause a save: name and range have no meaning without ring entries.
         let seeds_changed = self.head.as_ref().is_some_and(|h| h.seeds != ring.seeds);
-        if !(self.replaces_all || seeds_changed || voter_changed) && entries.is_empty() && owned.is_empty() {
+        let has_records = !entries.is_empty() || !owned.is_empty() || !delegations.is_empty();
+        if !(self.replaces_all || seeds_changed || voter_changed || has_records) {
             return None;
         }
         let head = head(peer, ring);
@@ -180,11 +192,21 @@ impl Saved {
             entries,
             owned,
             voter: voter_changed.then(|| voter.clone()),
+            delegations,
         };
         self.head = Some(head);
         self.entries.clone_from(&ring.entries);
         self.voter = voter;
         Some(changes)
+    }
+}
+
+fn update<T>(records: &mut BTreeMap<u64, T>, changes: Numbered<T>) {
+    for (number, record) in changes {
+        match record {
+            Some(record) => records.insert(number, record),
+            None => records.remove(&number),
+        };
     }
 }
 
@@ -243,7 +265,6 @@ mod tests {
                     peer: name(peer),
                     version,
                     free: 0,
-                    era: 0,
                     lessor: None,
                 })
                 .collect();
@@ -277,7 +298,7 @@ mod tests {
             let mut saved = Saved::from_persisted(&states[0]);
             for pair in states.windows(2) {
                 let (old, new) = (&pair[0], &pair[1]);
-                let changes = saved.advance(new.peer, &new.ring, owners(old, new), new.voter.clone());
+                let changes = saved.advance(new.peer, &new.ring, (owners(old, new), BTreeMap::new()), new.voter.clone());
                 prop_assert_eq!(changes.is_none(), old == new);
                 if let Some(changes) = changes {
                     for entry in changes.entries.values().flatten() {
@@ -286,7 +307,7 @@ mod tests {
                     changes.apply(&mut disk);
                 }
                 prop_assert_eq!(disk.as_ref(), Some(new));
-                let again = saved.advance(new.peer, &new.ring, BTreeMap::new(), new.voter.clone());
+                let again = saved.advance(new.peer, &new.ring, Default::default(), new.voter.clone());
                 prop_assert_eq!(again, None);
             }
         }

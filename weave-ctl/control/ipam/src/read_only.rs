@@ -5,6 +5,7 @@
 //! still merged and forwarded, because those peers can send it again.
 
 use std::mem::take;
+use std::sync::Arc;
 
 use tracing::info;
 use weave_types::Now;
@@ -23,15 +24,20 @@ impl Allocator {
             gossip: take(&mut self.gossip),
             conflicts: take(&mut self.conflicts),
             removals: take(&mut self.removals),
-            leases: take(&mut self.leases),
+            networks: take(&mut self.networks),
             lifecycle: Lifecycle {
                 read_only: self.lifecycle.read_only,
                 had_ring: self.lifecycle.had_ring,
                 knows_attached: self.lifecycle.knows_attached,
+                has_lease: self.lifecycle.has_lease,
                 ..Lifecycle::default()
             },
             ..Self::new(self.config.clone(), saved)
         };
+        if let Some(members) = self.delegations.members() {
+            undone.bootstrap.paxos = None;
+            undone.delegations.set_members(Arc::clone(members));
+        }
         undone.orphans.lost = take(&mut self.orphans.lost);
         // The undone changes had released the addresses of these containers, and Docker will not repeat the event.
         // Marking the containers as dead releases the addresses again.

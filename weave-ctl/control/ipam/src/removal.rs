@@ -129,6 +129,9 @@ impl Allocator {
         text: &str,
         if_reachable: IfReachable,
     ) -> Result<Option<PeerName>, IpamError> {
+        if !self.may_take_over() {
+            return Err(IpamError::NotAdmin);
+        }
         let us = self.config.name;
         let found = self.find_peer(out, text).filter(|p| *p != us);
         let Some(peer) = found.filter(|p| self.ring.owns(*p)) else {

@@ -26,9 +26,6 @@ pub struct Entry {
     pub version: u32,
     /// Number of free addresses, as reported by the owner.
     pub free: u32,
-    /// Era of the addresses, which outranks the version (control.md 1.20); wraps around too.
-    #[serde(default)]
-    pub era: u32,
     /// Admin that takes the addresses over when the lease of their ephemeral owner has ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lessor: Option<PeerName>,
@@ -200,6 +197,11 @@ impl Ring {
         parts.zip(first.into_iter().chain(inner))
     }
 
+    /// Returns each entry with its addresses, without those that wrap around.
+    pub(super) fn spans(&self) -> impl Iterator<Item = (Range, &Entry)> {
+        self.ranges().filter(|(range, entry)| range.start == entry.token)
+    }
+
     /// Returns the ranges of `peer`, ascending: one for each entry, two if it wraps around.
     #[must_use]
     pub(crate) fn owned_ranges(&self, peer: PeerName) -> Vec<Range> {
@@ -305,7 +307,6 @@ impl Ring {
             return;
         };
         let after_prev = self.next_token(prev);
-        let lessor = self.covering(end - 1).and_then(|e| e.lessor);
         let free = self.distance(start, after_prev).min(range.size());
         if let Some(entry) = self.entries.get_mut(prev).filter(|e| e.token == start) {
             entry.change(to, free);
@@ -333,20 +334,13 @@ impl Ring {
         };
         if self.entry(rest).is_none() {
             let free = self.distance(rest, self.token_after(rest));
-            self.insert(rest, self.peer, free).lessor = lessor;
+            self.insert(rest, self.peer, free);
         }
     }
 
-    fn insert(&mut self, token: Address, peer: PeerName, free: u32) -> &mut Entry {
+    fn insert(&mut self, token: Address, peer: PeerName, free: u32) {
         let at = self.entries.partition_point(|e| e.token < token);
-        let mut entry = Entry::new(token, peer, 0, free);
-        // An earlier era may have had this token. Neighbours that still have it compare only the versions.
-        if let Some(split) = self.covering(token).filter(|split| split.era != 0) {
-            entry.era = split.era;
-            entry.version = split.version;
-        }
-        self.entries.insert(at, entry);
-        &mut self.entries[at]
+        self.entries.insert(at, Entry::new(token, peer, 0, free));
     }
 
     /// Assigns all ranges of `from` to `to` and returns them. Used for takeovers.
@@ -383,7 +377,7 @@ impl Ring {
 }
 
 impl Entry {
-    /// Returns an entry as Weave Net has them: in the first era, and without a lessor.
+    /// Returns an entry as Weave Net has them, without a lessor.
     #[must_use]
     pub fn new(token: Address, peer: PeerName, version: u32, free: u32) -> Self {
         Self {
@@ -391,7 +385,6 @@ impl Entry {
             peer,
             version,
             free,
-            era: 0,
             lessor: None,
         }
     }

@@ -162,8 +162,6 @@ struct World {
     /// Probability that new partitions are drawn when `random_event` picks that case.
     split: f64,
     replies_received: usize,
-    /// Whether the peers have host keys, and so join their entries.
-    has_keys: bool,
 }
 
 impl World {
@@ -224,7 +222,6 @@ impl World {
             crash: 0.004,
             split: 0.3,
             replies_received: 0,
-            has_keys: seed % 2 == 1,
         };
         for n in 0..count {
             world.start(n);
@@ -234,7 +231,6 @@ impl World {
 
     fn start(&mut self, n: usize) {
         let uid = self.rng.random();
-        let hosts = (0..self.nodes.len()).map(|n| (peer(n), None)).collect();
         let node = &mut self.nodes[n];
         if node.state != NodeState::Down {
             return;
@@ -247,11 +243,7 @@ impl World {
         let disk = serde_json::to_vec(&node.disk).unwrap();
         let persisted: Option<Persisted> = serde_json::from_slice(&disk).unwrap();
         assert_eq!(persisted, node.disk);
-        let mut allocator = Allocator::new(config, persisted);
-        if self.has_keys {
-            allocator.set_hosts(hosts);
-        }
-        node.allocator = Some(allocator);
+        node.allocator = Some(Allocator::new(config, persisted));
         node.state = NodeState::Up;
         self.step(n, |_, _| Ok(()));
     }

@@ -7,33 +7,29 @@ use weave_types::address::Range;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::gossip::broadcast;
+use super::gossip::{NOWHERE, broadcast};
 use super::message::Unicast;
-use super::ring::TAKEOVER_VERSION_STEP;
 use super::takeover_channel::TakeoverMessage;
 
 impl Allocator {
-    /// Assigns all ranges of `from` to `to`, and returns them.
-    fn transfer(&mut self, from: PeerName, to: PeerName) -> Vec<Range> {
-        let lessor = self.lessor_of(to);
-        // A new era also outranks whatever the former owner has done to its ranges while it was cut off.
-        let eras = if self.has_host_keys() {
-            TAKEOVER_VERSION_STEP
-        } else {
-            0
-        };
-        for entry in self.ring.entries.iter_mut().filter(|e| e.peer == from) {
-            entry.lessor = lessor;
-            entry.era = entry.era.wrapping_add(eras);
+    /// Assigns all ranges of `from` to `to`, tells all peers, and returns the ranges.
+    fn transfer(&mut self, out: &mut dyn ChannelContext, from: PeerName, to: PeerName) -> Vec<Range> {
+        let ranges = self.ring.owned_ranges(from);
+        if ranges.is_empty() || self.has_host_keys() && !self.delegate(out, &ranges, from, to) {
+            return Vec::new();
         }
-        self.ring.transfer(from, to)
+        if !self.has_host_keys() {
+            self.ring.transfer(from, to);
+            broadcast(out);
+        }
+        ranges
     }
 
     /// Takes over all ranges of `peer`. Returns the number of free addresses gained.
     pub(super) fn take_over(&mut self, out: &mut dyn ChannelContext, peer: PeerName) -> u32 {
         let us = self.config.name;
         let before = self.space.total_free();
-        let moved = self.transfer(peer, us);
+        let moved = self.transfer(out, peer, us);
         if moved.is_empty() {
             return 0;
         }
@@ -41,7 +37,6 @@ impl Allocator {
         self.ring_updated(out);
         let gained = self.space.total_free().saturating_sub(before);
         info!(%peer, count = gained, "took over addresses");
-        broadcast(out);
         self.prune_nicknames(out);
         self.finish();
         gained
@@ -70,12 +65,12 @@ impl Allocator {
         let successor = self.successor(out);
         let heir = if self.has_ring() { successor } else { None };
         self.hand_over(out);
-        // The protocol has no acknowledgement, but every peer answers a request for space with its ring. Nobody owns
-        // the address that is asked for.
+        // The protocol has no acknowledgement, but every peer answers a request for space, once it has
+        // saved what came before.
         self.lifecycle.heir = None;
         if let Some(heir) = heir {
             self.send_state(out, heir);
-            let request = Unicast::SpaceRequest(Range { start: 0, end: 1 });
+            let request = Unicast::SpaceRequest(NOWHERE);
             if self.send(out, heir, &request).is_ok() {
                 self.lifecycle.heir = Some(heir);
             }
@@ -89,7 +84,7 @@ impl Allocator {
         let Some(successor) = self.successor(out) else {
             return;
         };
-        if self.transfer(us, successor).is_empty() {
+        if self.transfer(out, us, successor).is_empty() {
             return;
         }
         // Addresses inside the allocation range now belong to the successor.
@@ -97,7 +92,6 @@ impl Allocator {
             self.owned.remove(&id, cidr.addr);
         }
         info!(%successor, "handed over the address space of this peer");
-        broadcast(out);
     }
 
     fn successor(&self, out: &dyn ChannelContext) -> Option<PeerName> {
@@ -105,7 +99,10 @@ impl Allocator {
         if self.is_ephemeral() {
             return self.lessor();
         }
-        let is_permanent = |p: PeerName| self.knows_terms_of(p) && self.lessor_of(p).is_none();
+        let is_permanent = |p: PeerName| {
+            self.members()
+                .is_none_or(|members| members.get(p).is_some_and(|host| host.lease.is_none()))
+        };
         let named = || {
             self.peers
                 .nicknames
@@ -113,7 +110,8 @@ impl Allocator {
                 .copied()
                 .filter(|p| *p != us && is_permanent(*p))
         };
-        let known = self.ring.successor(|p| out.is_known(p) && is_permanent(p));
+        let admin = self.reachable_admin(out);
+        let known = admin.or_else(|| self.ring.successor(|p| out.is_known(p) && is_permanent(p)));
         let newcomer = || named().find(|p| out.is_known(*p) && !self.ring.owns(*p));
         let any = || self.ring.successor(is_permanent);
         known.or_else(newcomer).or_else(any).or_else(|| named().next())

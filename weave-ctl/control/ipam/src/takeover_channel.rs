@@ -56,6 +56,15 @@ impl TakeoverMessage {
         line
     }
 
+    /// Returns whether the message tells only of this peer.
+    fn is_about(&self, sender: PeerName) -> bool {
+        match self {
+            Self::Intend { .. } | Self::Object { .. } => false,
+            Self::InUse { .. } => true,
+            Self::Left { peer } => *peer == sender,
+        }
+    }
+
     /// Decodes all valid messages of a payload.
     fn decode(payload: &[u8]) -> Vec<Self> {
         let lines = payload.split(|byte| *byte == b'\n');
@@ -85,8 +94,11 @@ impl TakeoverChannel {
         std::mem::take(&mut self.received)
     }
 
-    fn receive(&mut self, from: PeerName, payload: &[u8]) -> bool {
-        let messages = TakeoverMessage::decode(payload);
+    fn receive(&mut self, out: &dyn ChannelContext, from: PeerName, payload: &[u8]) -> bool {
+        let mut messages = TakeoverMessage::decode(payload);
+        if out.locked_keys().is_some_and(|keys| !keys.is_admin(from)) {
+            messages.retain(|message| message.is_about(from));
+        }
         let any = !messages.is_empty();
         let room = MAX_QUEUED.saturating_sub(self.received.len());
         self.received
@@ -105,16 +117,17 @@ impl Channel for TakeoverChannel {
 
     fn on_unicast(
         &mut self,
-        _: &mut dyn ChannelContext,
+        out: &mut dyn ChannelContext,
         from: PeerName,
         payload: &[u8],
     ) -> Result<(), Rejected> {
-        self.receive(from, payload);
+        self.receive(out, from, payload);
         Ok(())
     }
 
-    fn on_broadcast(&mut self, _: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) -> Relayed {
-        let pass_on = self.receive(from, payload);
+    /// With host keys only unicasts count, as their senders are authentic.
+    fn on_broadcast(&mut self, out: &mut dyn ChannelContext, from: PeerName, payload: &[u8]) -> Relayed {
+        let pass_on = out.locked_keys().is_none() && self.receive(out, from, payload);
         Ok(pass_on.then(|| Arc::new(payload.to_vec()) as GossipData))
     }
 

@@ -10,8 +10,9 @@
 //! ```text
 //! number of owners | for each: name (6 bytes), nickname
 //! number of entries | for each: token (4 bytes), index of the owner, version, free count
-//! if any has an era or a lessor, for each: size, era, lessor
 //! ```
+//!
+//! With host keys the ring is not gossiped, so the channel has no records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +24,6 @@ use weave_types::address::Address;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
-use super::eras::{is_later, read_extension};
 use super::message::MAX_NICKNAME;
 use super::ring::{Entry, MAX_ENTRIES, Ring};
 
@@ -37,7 +37,7 @@ pub(super) struct Announced(Versions);
 fn record_version(entry: &Entry) -> Version {
     Version {
         number: entry.version.into(),
-        tag: mix(entry.peer.as_u64() << 16 ^ u64::from(entry.free) ^ u64::from(entry.era) << 32) as u32,
+        tag: mix(entry.peer.as_u64() << 16 ^ u64::from(entry.free)) as u32,
     }
 }
 
@@ -54,6 +54,16 @@ fn changed_keys(before: &Versions, after: &Versions) -> BTreeSet<u64> {
         .iter()
         .filter(|(key, version)| before.get(key) != Some(version));
     new.map(|(key, _)| *key).collect()
+}
+
+impl Allocator {
+    fn gossiped_entries(&self) -> &[Entry] {
+        if self.has_host_keys() {
+            &[]
+        } else {
+            &self.ring.entries
+        }
+    }
 }
 
 impl Reconcile for Allocator {
@@ -81,20 +91,25 @@ impl Reconcile for Allocator {
     }
 
     fn versions(&self) -> Versions {
-        ring_versions(&self.ring)
+        if self.has_host_keys() {
+            Versions::new()
+        } else {
+            ring_versions(&self.ring)
+        }
     }
 
     fn checksum(&self) -> Checksum {
-        let entries = self.ring.entries.iter();
+        let entries = self.gossiped_entries().iter();
         entries.map(|e| (e.token.into(), record_version(e))).collect()
     }
 
     fn record_version(&self, key: u64) -> Option<Version> {
-        self.ring.entry(Address::try_from(key).ok()?).map(record_version)
+        let entry = self.ring.entry(Address::try_from(key).ok()?);
+        entry.filter(|_| !self.has_host_keys()).map(record_version)
     }
 
     fn changed(&mut self) -> BTreeSet<u64> {
-        let now = ring_versions(&self.ring);
+        let now = self.versions();
         let changed = changed_keys(&self.gossip.announced.0, &now);
         self.gossip.announced.0 = now;
         changed
@@ -102,11 +117,9 @@ impl Reconcile for Allocator {
 
     fn records(&mut self, wanted: &mut Versions, _: usize) -> Vec<u8> {
         let wanted = std::mem::take(wanted);
-        let entries = self.ring.entries.iter().copied();
+        let entries = self.gossiped_entries().iter().copied();
         let entries = Vec::from_iter(entries.filter(|e| wanted.contains_key(&e.token.into())));
-        let mut payload = encode(&entries, &self.peers.nicknames);
-        self.ring.write_extension(&entries, &mut payload);
-        payload
+        encode(&entries, &self.peers.nicknames)
     }
 
     fn apply(
@@ -115,38 +128,29 @@ impl Reconcile for Allocator {
         from: PeerName,
         payload: &[u8],
     ) -> Option<BTreeSet<u64>> {
-        let (entries, nicknames, ends) = match decode(payload) {
+        if self.has_host_keys() {
+            return Some(BTreeSet::new());
+        }
+        let (entries, nicknames) = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {
                 tracing::warn!(%error, peer = %from, "ignoring invalid ring entries");
                 return Some(BTreeSet::new());
             }
         };
-        let mut theirs = Ring {
+        let theirs = Ring {
             range: self.ring.range,
             peer: from,
             entries,
             seeds: self.ring.seeds.clone(),
         };
         theirs.check().ok()?;
-        // The neighbour takes such an entry for the newer one, and so would never ask for this peer's.
-        let is_superseded = |entry: &Entry| {
-            let ours = self.ring.entry(entry.token);
-            ours.is_some_and(|ours| is_later(ours.era, entry.era) && !is_later(ours.version, entry.version))
-        };
-        let needs_state = theirs.entries.iter().any(is_superseded);
-        if theirs.has_eras() {
-            theirs = self.ring.completing(&theirs, &ends);
-        }
         if self.try_merge(out, &theirs).is_err() {
             return None;
         }
         let before = ring_versions(&self.ring);
         self.learn_nicknames(nicknames);
         self.on_ring(out, &theirs);
-        if needs_state {
-            self.send_state(out, from);
-        }
         self.gossip.initial_sync.mark_synchronised(from);
         self.finish();
         let changed = changed_keys(&before, &ring_versions(&self.ring));
@@ -159,7 +163,9 @@ impl Reconcile for Allocator {
     }
 
     fn up_to_date(&mut self, neighbour: PeerName) {
-        self.gossip.initial_sync.mark_synchronised(neighbour);
+        if !self.has_host_keys() {
+            self.gossip.initial_sync.mark_synchronised(neighbour);
+        }
     }
 
     fn on_digest(&mut self, neighbour: PeerName, nickname: &str, (theirs, ours): (i64, i64)) {
@@ -187,8 +193,8 @@ fn encode(entries: &[Entry], nicknames: &BTreeMap<PeerName, String>) -> Vec<u8> 
     out.0
 }
 
-/// Entries, nicknames of their owners, and the ends of the entries if they have eras.
-type Decoded = (Vec<Entry>, BTreeMap<PeerName, String>, Vec<Address>);
+/// Entries, and the nicknames of their owners.
+type Decoded = (Vec<Entry>, BTreeMap<PeerName, String>);
 
 fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
     let mut input = Reader(payload);
@@ -216,12 +222,11 @@ fn decode(payload: &[u8]) -> Result<Decoded, WireError> {
             peer: *owner.ok_or(WireError::OutOfRange("owner"))?,
             version: uint(input.uint()?)?,
             free: uint(input.uint()?)?,
-            era: 0,
             lessor: None,
         });
     }
-    let ends = read_extension(input, &mut entries)?;
-    Ok((entries, nicknames, ends))
+    input.end()?;
+    Ok((entries, nicknames))
 }
 
 #[cfg(test)]
@@ -321,7 +326,7 @@ mod tests {
             let mut bytes = encode(&entries, &nicknames);
             // Encoding keeps only the nicknames of owners.
             nicknames.retain(|name, _| entries.iter().any(|entry| entry.peer == *name));
-            prop_assert_eq!(decode(&bytes).unwrap(), (entries, nicknames, Vec::new()));
+            prop_assert_eq!(decode(&bytes).unwrap(), (entries, nicknames));
             let at = at.index(bytes.len());
             bytes[at] = byte;
             let _ = decode(&bytes);

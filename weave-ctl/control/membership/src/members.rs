@@ -1,7 +1,7 @@
 //! The members of a cluster with host keys, by peer name. Other parts of the control plane ask here who has signed a record,
 //! and what that host may do.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use weave_mesh::signing::{Keys, Signature, Subject};
@@ -15,6 +15,8 @@ pub struct Members {
     credentials: Arc<Credentials>,
     /// Two admins that admit hosts at the same time can give two keys one name.
     keys: BTreeMap<PeerName, Vec<PublicKey>>,
+    /// Names of the hosts that were revoked, or whose admission is void.
+    evicted: BTreeSet<PeerName>,
 }
 
 impl Members {
@@ -27,7 +29,12 @@ impl Members {
                 keys.entry(host.name).or_default().push(*key);
             }
         }
-        Self { credentials, keys }
+        let evicted = credentials.roster.evicted();
+        Self {
+            credentials,
+            keys,
+            evicted,
+        }
     }
 
     /// Returns this host's key and the roster.
@@ -46,6 +53,12 @@ impl Members {
     #[must_use]
     pub fn get(&self, peer: PeerName) -> Option<&Host> {
         self.roster().member(*self.keys.get(&peer)?.first()?)
+    }
+
+    /// Returns whether the roster has a host with this name, be it a revoked one. It has no ephemeral hosts that were removed.
+    #[must_use]
+    pub fn is_listed(&self, peer: PeerName) -> bool {
+        self.keys.contains_key(&peer) || self.evicted.contains(&peer)
     }
 
     /// Returns all members and admins.

@@ -9,6 +9,7 @@ use weave_types::name::PeerName;
 
 use super::reconcile::Reconcile;
 use super::records::Limits;
+use super::signing::Keys;
 
 /// Data that a channel hands to the mesh for sending. Pending data may be merged with later data before
 /// [`Channel::encode`] turns it into bytes (wire.md 4.5). Shared, because the same item is queued for several
@@ -89,6 +90,14 @@ pub trait ChannelContext {
     fn neighbour(&self) -> Option<Neighbour> {
         None
     }
+    /// Host keys; `None` if this host has none.
+    fn keys(&self) -> Option<&dyn Keys> {
+        None
+    }
+    /// Returns the host keys, if only signed records count.
+    fn locked_keys(&self) -> Option<&dyn Keys> {
+        self.keys().filter(|keys| keys.is_locked())
+    }
     /// Sends to one peer on this channel. Messages are queued when the current call returns.
     ///
     /// # Errors
@@ -107,7 +116,7 @@ pub trait ChannelContext {
 pub trait Channel {
     /// Returns the size limits of the channel.
     fn limits(&self) -> Limits;
-    /// Handles a unicast (tag 5) addressed to this peer.
+    /// Handles a unicast (tag 5) addressed to this peer. In a locked cluster `from` is authentic, unlike that of a broadcast.
     ///
     /// # Errors
     /// Fails if the channel rejects the message, which closes the connection.

@@ -12,6 +12,7 @@
 //! - Every change of this peer's topology record raises its version.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::SeedableRng;
@@ -29,14 +30,17 @@ use super::connection_table::ConnectionTable;
 use super::dialling::Dialling;
 pub use super::events::{CompletedHandshake, Config, Counters, Input, Output};
 use super::flooding::Flooding;
-use super::gossip::PendingGossip;
+use super::gossip::{PendingGossip, TOPOLOGY};
 use super::name_collisions::NameConflict;
 use super::neighbours::{MIN_NEIGHBOURS, Neighbours};
 use super::peers::Peers;
 use super::reconcile::exchange::PendingRequests;
+use super::reconcile::pending::DigestSize;
 use super::relayed_channels::RelayedChannels;
 use super::routes::Routes;
 use super::short_ids::Effect;
+use super::signed_unicasts::Replays;
+use super::signing::Keys;
 use super::summary::PeerSummary;
 use super::targets::{ResolvedPeer, Targets, canonical};
 use super::udp::UdpPeers;
@@ -137,6 +141,7 @@ pub struct Mesh {
     pub(super) checksum: u64,
     pub(super) connections: ConnectionTable,
     pub(super) relayed_channels: RelayedChannels,
+    pub(super) replays: Replays,
     pub(super) udp: UdpPeers,
     pub(super) pending_gossip: PendingGossip,
     pub(super) flooding: Flooding,
@@ -173,6 +178,7 @@ impl Mesh {
             checksum: 0,
             connections: ConnectionTable::default(),
             relayed_channels: RelayedChannels::default(),
+            replays: Replays::default(),
             udp: UdpPeers::default(),
             pending_gossip: PendingGossip::default(),
             flooding: Flooding::default(),
@@ -292,6 +298,7 @@ impl Mesh {
                 self.peers.excluded = peers;
                 self.collect_garbage(call);
             }
+            Input::Keys(keys) => self.set_keys(call, keys),
             Input::Reconcile => {
                 for conn in Vec::from_iter(self.connections.iter().map(|(conn, _)| conn)) {
                     self.send_full_channels(call, conn);
@@ -299,6 +306,24 @@ impl Mesh {
             }
             Input::Shutdown => self.shutdown(call),
         }
+    }
+
+    fn set_keys(&mut self, call: &mut Call<'_>, keys: Arc<dyn Keys>) {
+        // Records from before the lock may have lost their signatures on the way through Weave Net.
+        let must_sign = self.peers.keys().map(Keys::is_locked) != Some(keys.is_locked());
+        self.replays.retain(|peer| keys.is_member(peer));
+        if self.peers.set_keys(keys) {
+            for conn in Vec::from_iter(self.connections.iter().map(|(conn, _)| conn)) {
+                self.queue_reconcile(conn, &TOPOLOGY.into(), |pending| {
+                    pending.digest = Some(DigestSize::Long)
+                });
+            }
+        }
+        if must_sign {
+            self.peers.change_own(|_| {});
+            self.schedule_update(call.now, None);
+        }
+        self.collect_garbage(call);
     }
 
     fn forget_direct_peers(&mut self) {
@@ -478,7 +503,8 @@ impl Mesh {
         if kept && (again || ids.is_crowded()) {
             return;
         }
-        let free = ids.pick_free(&mut self.rng);
+        let derived = ids.pick_derived(self.config.name);
+        let free = derived.or_else(|| ids.pick_free(&mut self.rng));
         // Without a free ID, a duplicate works too: neighbours prefer the claims of their own neighbours.
         let id = if free.is_some() {
             free

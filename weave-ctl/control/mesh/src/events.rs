@@ -125,6 +125,8 @@ pub enum Input {
     Send { conn: ConnId, message: Message },
     /// Peers that are kept out of the topology from now on, in place of the earlier ones. Their addresses are forgotten.
     Exclude(BTreeSet<PeerName>),
+    /// This host has got a key, or the members have changed.
+    Keys(std::sync::Arc<dyn crate::signing::Keys>),
     /// Compares all channels with all neighbours now, because records that were refused may be welcome.
     Reconcile,
     /// Closes all connections and stops dialling.
@@ -214,6 +216,8 @@ pub struct Counters {
     pub reconcile_skipped: u64,
     /// Records not requested because too many requests are pending.
     pub(crate) asks_refused: u64,
+    /// Relayed unicasts that were not signed by their source, were meant for an earlier process, or arrived twice.
+    pub(crate) unicasts_refused: u64,
 }
 
 /// Number and size of messages of one kind.
@@ -234,7 +238,7 @@ impl Sent {
 impl Counters {
     /// Returns all counters with their names.
     #[must_use]
-    pub fn named(&self) -> [(&'static str, u64); 11] {
+    pub fn named(&self) -> [(&'static str, u64); 12] {
         [
             ("topology_entries_skipped", self.topology_entries_skipped),
             ("topology_messages_skipped", self.topology_messages_skipped),
@@ -247,6 +251,7 @@ impl Counters {
             ("oversized", self.oversized),
             ("reconcile_skipped", self.reconcile_skipped),
             ("asks_refused", self.asks_refused),
+            ("unicasts_refused", self.unicasts_refused),
         ]
     }
 }

@@ -16,6 +16,7 @@ use super::message::{Envelope, Message};
 use super::peers::Applied;
 use super::queue::{Item, Slot};
 use super::routes::Edges;
+use super::signing::Keys;
 use super::summary::{PeerSummary, decode_topology};
 use super::token_bucket::{PATHS_RELAY_RATE, RELAY_RATE};
 
@@ -108,6 +109,9 @@ impl ChannelContext for MeshContext<'_> {
     fn neighbour(&self) -> Option<Neighbour> {
         self.mesh.neighbour(self.sender?)
     }
+    fn keys(&self) -> Option<&dyn Keys> {
+        self.mesh.peers.keys()
+    }
     fn unicast(&mut self, to: PeerName, payload: Vec<u8>) -> Result<(), UnicastError> {
         let conn = self.mesh.unicast_connection(to)?;
         self.sent.unicasts.push((conn, to, payload));
@@ -173,7 +177,11 @@ impl Mesh {
                 source: self.config.name,
                 payload,
             };
-            self.send(conn, envelope.encode_unicast(to));
+            let mut body = envelope.encode_unicast(to);
+            if self.connections.id_of(to).is_none() {
+                self.sign_unicast(to, &mut body);
+            }
+            self.send(conn, body);
         }
         let ours = self.config.name;
         for data in sent.broadcasts {
@@ -362,6 +370,11 @@ impl Mesh {
             source,
             payload,
         } = envelope;
+        let is_relayed = self.connections.id_of(source) != Some(from);
+        if is_relayed && !self.is_authentic(source, &raw.unwrap_or_default()) {
+            self.statistics.counters.unicasts_refused += 1;
+            return Ok(());
+        }
         if channel == TOPOLOGY {
             // No peer sends topology unicasts, and the neighbour that relayed this one is not to blame.
             self.skip_topology(format_args!("a unicast of {} bytes from {source}", payload.len()));

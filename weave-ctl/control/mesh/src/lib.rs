@@ -57,7 +57,10 @@
 //!   clock, because it would otherwise close the connection. Names of an unknown peer are buffered for a minute: the
 //!   peer has left, or the topology does not contain it yet.
 //!
-//! **Forged records are corrected.** The sender of a record cannot be verified, so all channels share the defences in
+//! **With host keys, forged records are refused.** Each record, and each unicast that others relay, has its author's
+//! signature (`signing.rs`, `signed_unicasts.rs`).
+//!
+//! **Otherwise they are corrected.** The sender of a record cannot be verified then, so all channels share the defences in
 //! `mesh/records.rs`. No version number is final: versions of ring entries, topology records and names wrap around
 //! after the highest number (`serial.rs`), and those of policy records have a ceiling that rises with time. An owner
 //! that receives a record in its name that it did not create sends a newer one. Honest peers, which count by one, see
@@ -113,6 +116,7 @@ pub mod sanitize;
 pub mod secrets;
 pub mod serial;
 pub(crate) mod short_ids;
+mod signed_unicasts;
 pub mod signing;
 pub(crate) mod sizes;
 pub mod status;

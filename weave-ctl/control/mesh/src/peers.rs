@@ -2,13 +2,15 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use weave_types::name::PeerName;
 
 use super::reconcile::Checksum;
 use super::reconcile::history::History;
-use super::reconcile::topology::record_version;
+use super::reconcile::topology::{record_version, signed_bytes};
 use super::short_ids::{Effect, ShortIds};
+use super::signing::{Keys, Subject};
 use super::summary::{ConnectionSummary, PeerSummary};
 use super::{records, serial};
 
@@ -81,6 +83,10 @@ pub(crate) struct Peers {
     history: BTreeMap<PeerName, History>,
     /// Peers that get no entry, even if others are connected to them.
     pub(crate) excluded: BTreeSet<PeerName>,
+    /// Host keys, which sign the local record. Once they are locked, only members get an entry, and only with their signature.
+    keys: Option<Arc<dyn Keys>>,
+    /// Whether a record was refused for its signature since the keys last changed.
+    has_refused: bool,
 }
 
 impl Peers {
@@ -101,7 +107,43 @@ impl Peers {
             totals,
             short_ids,
             excluded: BTreeSet::new(),
+            keys: None,
+            has_refused: false,
         }
+    }
+
+    /// Returns the host keys.
+    pub(crate) fn keys(&self) -> Option<&dyn Keys> {
+        self.keys.as_deref()
+    }
+
+    /// Returns whether only signed records count.
+    pub(crate) fn is_locked(&self) -> bool {
+        self.keys().is_some_and(Keys::is_locked)
+    }
+
+    /// Replaces the host keys. Returns whether neighbours may have records that were refused, and count now.
+    pub(crate) fn set_keys(&mut self, keys: Arc<dyn Keys>) -> bool {
+        self.short_ids.prefers_derived = keys.is_locked();
+        self.keys = Some(keys);
+        std::mem::take(&mut self.has_refused)
+    }
+
+    /// Returns whether a peer may have an entry.
+    fn is_welcome(&self, name: PeerName) -> bool {
+        let is_member = self
+            .keys()
+            .is_none_or(|keys| !keys.is_locked() || keys.is_member(name));
+        name == self.own || is_member && !self.excluded.contains(&name)
+    }
+
+    /// Returns whether a received record is, or need not be, signed by its peer.
+    fn is_genuine(&self, summary: &PeerSummary) -> bool {
+        let Some(keys) = self.keys().filter(|keys| keys.is_locked()) else {
+            return true;
+        };
+        let signature = summary.signature.as_ref();
+        keys.accepts(summary.name, Subject::Topology, &signed_bytes(summary), signature)
     }
 
     /// Returns the record of a peer.
@@ -187,6 +229,8 @@ impl Peers {
             change(own);
             own.connections.sort_by_key(|c| c.name);
             own.version = own.version.wrapping_add(1);
+            let keys = self.keys.as_ref();
+            own.signature = keys.map(|keys| keys.sign(Subject::Topology, &signed_bytes(own)));
             self.totals.remove(&before);
             self.totals.add(own);
             if let Some(history) = self.history.get_mut(&self.own) {
@@ -224,11 +268,15 @@ impl Peers {
     }
 
     /// Applies an update according to wire.md 4.2.3.
-    pub(crate) fn apply(&mut self, update: Vec<PeerSummary>) -> Applied {
+    pub(crate) fn apply(&mut self, mut update: Vec<PeerSummary>) -> Applied {
         let mut applied = Applied::default();
+        let received = update.len();
+        update.retain(|summary| self.is_genuine(summary));
+        applied.refused = received - update.len();
+        self.has_refused |= applied.refused > 0;
         let mut new = BTreeSet::new();
         for summary in &update {
-            if self.table.contains_key(&summary.name) || self.excluded.contains(&summary.name) {
+            if self.table.contains_key(&summary.name) || !self.is_welcome(summary.name) {
                 continue;
             }
             if self.is_full_for_gossip() {
@@ -265,7 +313,7 @@ impl Peers {
         let old = self.get(name);
         let (old_id, old_links) = old.map_or((None, 0), |p| (p.short_id, p.connections.len()));
         // A record that has passed through Weave Net has lost its addresses and its limit.
-        if let Some(old) = old.filter(|old| old.uid == summary.uid) {
+        if let Some(old) = old.filter(|old| old.uid == summary.uid && summary.signature.is_none()) {
             summary.full_mesh_limit = summary.full_mesh_limit.or(old.full_mesh_limit);
             if summary.addresses.is_empty() {
                 summary.addresses.clone_from(&old.addresses);
@@ -311,7 +359,7 @@ impl Peers {
             if link.name == from || kept.len() >= room {
                 continue;
             }
-            if !self.table.contains_key(&link.name) && !self.excluded.contains(&link.name) {
+            if !self.table.contains_key(&link.name) && self.is_welcome(link.name) {
                 if self.is_full_for_gossip() {
                     continue;
                 }
@@ -339,7 +387,7 @@ impl Peers {
             && let Some(name) = worklist.pop()
         {
             for link in self.table.get(&name).map_or(&[][..], |p| &p.connections) {
-                let is_present = self.table.contains_key(&link.name) && !self.excluded.contains(&link.name);
+                let is_present = self.table.contains_key(&link.name) && self.is_welcome(link.name);
                 if is_present && reached.insert(link.name) {
                     worklist.push(link.name);
                 }
@@ -412,6 +460,7 @@ mod tests {
             connections: links.iter().map(link).collect(),
             addresses: Vec::new(),
             full_mesh_limit: None,
+            signature: None,
         }
     }
 

@@ -49,7 +49,7 @@ pub trait RecordSet {
     /// Handles the removal of a peer from the topology.
     fn on_peer_gone(&mut self, _peer: PeerName) {}
     /// Called when a neighbour has no newer records.
-    fn on_agreement(&mut self) {}
+    fn on_agreement(&mut self, _neighbour: PeerName) {}
 
     /// Sends changed records to all peers.
     fn broadcast(&mut self, out: &mut dyn ChannelContext, keys: Keys) {
@@ -167,7 +167,7 @@ impl<T: RecordSet> Reconcile for T {
         (!keys.is_empty()).then(|| Arc::new(keys.clone()) as GossipData)
     }
 
-    fn up_to_date(&mut self, _: PeerName) {
-        self.on_agreement();
+    fn up_to_date(&mut self, neighbour: PeerName) {
+        self.on_agreement(neighbour);
     }
 }

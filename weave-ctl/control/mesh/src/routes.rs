@@ -11,7 +11,7 @@ use super::peers::Peers;
 pub(crate) enum Edges {
     /// Established at both ends: for data frames.
     Established,
-    /// Reported by the sending end, established or not: for gossip.
+    /// Reported by the sending end, established or not: for gossip. With host keys, the other end must not contradict.
     All,
 }
 
@@ -38,6 +38,17 @@ impl Graph {
     /// Ends the list of the current peer.
     fn close(&mut self) {
         self.ends.push(self.list.len());
+    }
+
+    /// Returns the graph of the edges for whose two ends `keep` returns true.
+    fn filtered(&self, keep: impl Fn(u32, u32) -> bool) -> Self {
+        let mut graph = Self::default();
+        for from in 0..self.len() as u32 {
+            let kept = self.neighbours(from).iter().filter(|to| keep(from, **to));
+            graph.list.extend(kept);
+            graph.close();
+        }
+        graph
     }
 
     /// Number of peers.
@@ -89,7 +100,7 @@ impl Routes {
     #[must_use]
     pub(crate) fn compute(peers: &Peers, own: PeerName) -> Self {
         let names: Vec<PeerName> = peers.iter().map(|p| p.name).collect();
-        let [mut all, mut claimed, mut established] = <[Graph; 3]>::default();
+        let [mut all, mut claimed] = <[Graph; 2]>::default();
         for peer in peers.iter() {
             let mut at = 0;
             // Connections and names are both sorted, so one pass over the names finds all numbers.
@@ -107,13 +118,16 @@ impl Routes {
             all.close();
             claimed.close();
         }
-        for peer in 0..claimed.len() as u32 {
-            let mutual = |q: &&u32| claimed.neighbours(**q).binary_search(&peer).is_ok();
-            let both = claimed.neighbours(peer).iter().filter(mutual);
-            established.list.extend(both);
-            established.close();
-        }
+        let established = claimed.filtered(|from, to| claimed.neighbours(to).binary_search(&from).is_ok());
         let own = names.binary_search(&own).ok().map(|i| i as u32);
+        if peers.is_locked() {
+            // A member could otherwise attract all unicasts, by reporting connections to everybody.
+            let is_placeholder = Vec::from_iter(peers.iter().map(|peer| peer.uid == 0));
+            all = all.filtered(|from, to| {
+                let is_mutual = all.neighbours(to).binary_search(&from).is_ok();
+                is_mutual || Some(from) == own || is_placeholder[to as usize]
+            });
+        }
         let mut routes = Self {
             names,
             uids: peers.iter().map(|p| p.uid).collect(),
@@ -136,13 +150,9 @@ impl Routes {
         let root = self.unicast.iter().position(Option::is_some).unwrap_or_default();
         let parents = search(&self.established, root as u32, None).parents;
         let parent = |peer: u32| parents.get(peer as usize).copied().flatten();
-        let mut tree = Graph::default();
-        for peer in 0..self.established.len() as u32 {
-            let is_branch = |other: &&u32| parent(peer) == Some(**other) || parent(**other) == Some(peer);
-            tree.list
-                .extend(self.established.neighbours(peer).iter().filter(is_branch));
-            tree.close();
-        }
+        let tree = self
+            .established
+            .filtered(|from, to| parent(from) == Some(to) || parent(to) == Some(from));
         let neighbours = tree.neighbours(own).iter();
         SharedTree {
             hops: search(&tree, own, None).hops,
@@ -362,6 +372,7 @@ mod tests {
                 .collect(),
             addresses: Vec::new(),
             full_mesh_limit: None,
+            signature: None,
         };
         let own_summary = links.iter().find(|l| l.0 == own).map(summary).unwrap();
         let mut peers = Peers::new(own_summary);

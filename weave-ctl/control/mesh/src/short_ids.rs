@@ -6,6 +6,8 @@ use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use weave_types::name::{PeerName, ShortId};
 
+use crate::reconcile::mix;
+
 #[derive(Debug, Default, Clone)]
 struct Slot {
     owner: Option<PeerName>,
@@ -27,11 +29,26 @@ pub(crate) struct Effect {
 /// If two peers claim the same short ID, Weave Net treats the one with the lower name as the owner. This
 /// table prefers the local peer and its neighbours: traffic continues to reach them, however many peers an
 /// attacker invents.
+///
+/// With host keys, a peer that has derived its ID from its name comes before all that. A member cannot change its name, so it
+/// can displace another one only once.
 #[derive(Debug, Clone)]
 pub(crate) struct ShortIds {
     slots: Vec<Slot>,
     /// The local peer and its neighbours.
     near: BTreeSet<PeerName>,
+    /// Whether [`derived`] IDs prevail.
+    pub(crate) prefers_derived: bool,
+}
+
+/// Number of short IDs that are derived from each name.
+const DERIVED_IDS: u64 = 16;
+
+/// Returns the short IDs that follow from a name (wire.md 13.10).
+fn derived(peer: PeerName) -> impl Iterator<Item = ShortId> {
+    let first = u64::from(ShortId::PREFERRED.start);
+    let count = ShortId::PREFERRED.len() as u64;
+    (0..DERIVED_IDS).filter_map(move |index| ShortId::new(first + mix(peer.as_u64() << 16 | index) % count))
 }
 
 impl Default for ShortIds {
@@ -39,6 +56,7 @@ impl Default for ShortIds {
         Self {
             slots: vec![Slot::default(); ShortId::COUNT],
             near: BTreeSet::new(),
+            prefers_derived: false,
         }
     }
 }
@@ -50,16 +68,28 @@ impl ShortIds {
         self.slots.get(usize::from(id.get()))?.owner
     }
 
+    /// Returns the rank of a claim on hosts to which neither claimant is near. The lowest prevails.
+    fn common_rank(&self, id: ShortId, peer: PeerName) -> (bool, PeerName) {
+        (self.prefers_derived && derived(peer).all(|own| own != id), peer)
+    }
+
+    /// Returns the rank of a claim on this host.
+    fn rank(&self, id: ShortId, peer: PeerName) -> impl Ord + use<> {
+        let (is_arbitrary, _) = self.common_rank(id, peer);
+        (is_arbitrary, !self.near.contains(&peer), peer)
+    }
+
     /// Records that a peer claims this short ID.
     pub(crate) fn claim(&mut self, id: ShortId, peer: PeerName) -> Effect {
+        let owner = self.owner(id);
+        let changed = owner.is_none_or(|owner| self.rank(id, peer) < self.rank(id, owner));
+        // An owner that keeps the ID here may lose it on other hosts.
+        let displaced =
+            owner.filter(|owner| changed || self.common_rank(id, peer) < self.common_rank(id, *owner));
         let slot = self.slots.get_mut(usize::from(id.get()));
-        let Some(slot) = slot.filter(|slot| slot.owner != Some(peer)) else {
+        let Some(slot) = slot.filter(|_| owner != Some(peer)) else {
             return Effect::default();
         };
-        let rank = |peer: PeerName| (!self.near.contains(&peer), peer);
-        let changed = slot.owner.is_none_or(|owner| rank(peer) < rank(owner));
-        // An owner that keeps the ID here loses it on hosts that go by the names alone.
-        let displaced = slot.owner.filter(|owner| changed || peer < *owner);
         if changed {
             slot.others.remove(&peer);
             slot.others.extend(slot.owner.replace(peer));
@@ -69,8 +99,15 @@ impl ShortIds {
         Effect { changed, displaced }
     }
 
+    /// Returns the peers that claim a short ID without owning it.
+    fn others(&self, id: ShortId) -> impl Iterator<Item = PeerName> {
+        let slot = self.slots.get(usize::from(id.get()));
+        slot.into_iter().flat_map(|slot| slot.others.iter().copied())
+    }
+
     /// Removes the claim of a peer that has left or changed its short ID.
     pub(crate) fn release(&mut self, id: ShortId, peer: PeerName) -> Effect {
+        let next = self.others(id).min_by_key(|other| self.rank(id, *other));
         let Some(slot) = self.slots.get_mut(usize::from(id.get())) else {
             return Effect::default();
         };
@@ -78,8 +115,7 @@ impl ShortIds {
             slot.others.remove(&peer);
             return Effect::default();
         }
-        let next = |peer: &&PeerName| (!self.near.contains(peer), **peer);
-        slot.owner = slot.others.iter().min_by_key(next).copied();
+        slot.owner = next;
         if let Some(owner) = slot.owner {
             slot.others.remove(&owner);
         }
@@ -115,11 +151,11 @@ impl ShortIds {
         }
     }
 
-    /// Returns whether the peer does not own this short ID, or shares it with a peer of a lower name.
+    /// Returns whether the peer does not own this short ID, or would not on other hosts.
     #[must_use]
     pub(crate) fn is_contested(&self, id: ShortId, peer: PeerName) -> bool {
-        let slot = self.slots.get(usize::from(id.get()));
-        slot.is_some_and(|s| s.owner != Some(peer) || s.others.first().is_some_and(|other| *other < peer))
+        let rank = self.common_rank(id, peer);
+        self.owner(id) != Some(peer) || self.others(id).any(|other| self.common_rank(id, other) < rank)
     }
 
     /// Returns whether more short IDs are claimed than in any real cluster.
@@ -134,6 +170,11 @@ impl ShortIds {
         let all = self.slots.iter().enumerate().filter(|(_, slot)| indirect(slot));
         let all: Vec<usize> = all.map(|(number, _)| number).collect();
         ShortId::new(*all.choose(rng)? as u64)
+    }
+
+    /// Returns a free short ID that prevails for this peer, if derived ones do.
+    pub(crate) fn pick_derived(&self, peer: PeerName) -> Option<ShortId> {
+        derived(peer).find(|id| self.prefers_derived && self.owner(*id).is_none())
     }
 
     /// Picks a random free short ID, if possible of [`ShortId::PREFERRED`]; `None` if all are taken.

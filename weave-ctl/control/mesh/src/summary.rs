@@ -6,6 +6,7 @@ use weave_types::name::{PeerName, ShortId};
 
 use super::gob::{Decoder, Encoder, Fields, GobError, Type, Value, put_uint};
 use super::ipv6_address;
+use super::signing::Signature;
 
 /// Record of one peer as carried by gossip, with its complete list of connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub struct PeerSummary {
     pub addresses: Vec<SocketAddr>,
     /// Largest number of peers with which the peer wants a full mesh; `None` for any number, as in Weave Net's format.
     pub full_mesh_limit: Option<u32>,
+    /// Signature of the peer's host key. Weave Net's format has no room for it either.
+    pub signature: Option<Signature>,
 }
 
 impl PeerSummary {
@@ -38,6 +41,7 @@ impl PeerSummary {
             connections: Vec::new(),
             addresses: Vec::new(),
             full_mesh_limit: None,
+            signature: None,
         }
     }
 
@@ -154,6 +158,7 @@ pub(crate) fn decode_topology(payload: &[u8], skipped: &mut u64) -> Result<Vec<P
             connections,
             addresses: Vec::new(),
             full_mesh_limit: None,
+            signature: None,
         });
     }
     Ok(peers)

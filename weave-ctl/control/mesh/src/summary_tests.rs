@@ -71,6 +71,7 @@ fn host1() -> PeerSummary {
         }],
         addresses: Vec::new(),
         full_mesh_limit: None,
+        signature: None,
     }
 }
 
@@ -85,6 +86,7 @@ fn worked_example() {
         connections: vec![],
         addresses: Vec::new(),
         full_mesh_limit: None,
+        signature: None,
     };
     assert_eq!(
         decode_topology(&vector("topology-one"), &mut 0).unwrap(),
@@ -245,7 +247,7 @@ prop_compose! {
               connections in prop::collection::vec(connection(), 0..5)) -> PeerSummary
     {
         let short_id = short_id.and_then(ShortId::new);
-        PeerSummary { name, nickname, uid, version, short_id, connections, addresses: Vec::new(), full_mesh_limit: None }
+        PeerSummary { name, nickname, uid, version, short_id, connections, addresses: Vec::new(), full_mesh_limit: None, signature: None }
     }
 }
 

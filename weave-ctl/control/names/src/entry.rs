@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use weave_mesh::reconcile::{Version, hash, mix};
+use weave_mesh::reconcile::{Version, mix, strong_hash};
 use weave_mesh::serial;
 use weave_types::address::Address;
 use weave_types::name::PeerName;
@@ -305,9 +305,17 @@ impl Id {
     /// impossible.
     pub(super) fn key(&self) -> u64 {
         let (addr, hostname) = self.wire_form();
-        let head = mix(self.origin.as_u64()) ^ u64::from(addr);
-        let head = mix(head ^ hash(self.container.as_bytes()));
-        mix(head ^ hash(hostname.as_bytes()))
+        let (origin, addr) = (self.origin.to_bytes(), addr.to_be_bytes());
+        strong_hash(
+            &[
+                &origin[..],
+                &addr,
+                self.container.as_bytes(),
+                b"\0",
+                hostname.as_bytes(),
+            ]
+            .concat(),
+        )
     }
 }
 

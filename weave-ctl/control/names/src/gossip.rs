@@ -135,6 +135,10 @@ impl Names {
         payload: &[u8],
         author: Author,
     ) -> Option<MergeResult> {
+        // This format has no signatures.
+        if self.is_locked() {
+            return None;
+        }
         let decoded = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {
@@ -170,7 +174,16 @@ impl Names {
                 decoded.timestamp.saturating_sub(state.tombstone)
             };
             let age = Duration::from_secs(u64::try_from(age).unwrap_or_default());
-            self.merge_entry(out, Received { id, state, age }, &mut result);
+            self.merge_entry(
+                out,
+                Received {
+                    id,
+                    state,
+                    age,
+                    signature: None,
+                },
+                &mut result,
+            );
         }
         let merged = result.merged.iter().map(|id| id.key());
         self.changed.extend(merged);

@@ -1,5 +1,6 @@
 //! Names of containers: their table, its gossip, and the zone that WeaveDNS serves (control.md 2).
 
+pub mod authority;
 pub mod containers;
 pub mod entry;
 pub mod gaps;

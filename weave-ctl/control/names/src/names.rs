@@ -14,6 +14,7 @@
 
 mod ipv6;
 mod retained;
+mod signed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,12 +24,15 @@ use std::time::Duration;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::Checksum;
 use weave_mesh::records::{Limits, Provenance, Shares, correction};
+use weave_mesh::signing::Signature;
 use weave_types::Now;
 use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
 use weave_types::name::PeerName;
 
 use self::ipv6::{IPV4_ONLY_NAME, RANGE_NAME, is_internal};
 use self::retained::Retained;
+use self::signed::Signed;
+use super::authority::Authority;
 use super::entry::{Id, MAX_VERSION, Readiness, Scope, State, Tags};
 
 /// Name of the mesh channel.
@@ -106,6 +110,7 @@ pub(super) struct Received {
     pub(crate) state: State,
     /// Time since the deletion; zero for a live entry.
     pub(crate) age: Duration,
+    pub(crate) signature: Option<Signature>,
 }
 
 /// Result of merging received entries.
@@ -129,6 +134,7 @@ struct Stored {
 #[derive(Debug, Clone, Copy)]
 struct Pending {
     stored: Stored,
+    signature: Option<Signature>,
     until: Now,
 }
 
@@ -163,6 +169,9 @@ pub struct Names {
     /// Entries of this host that were registered or deleted since [`Names::take_changes`].
     local_changes: Ids,
     withheld: Withheld,
+    /// `None` unless the cluster has host keys, and is locked.
+    signed: Option<Signed>,
+    authority: Option<Authority>,
     /// Time of the latest tick, merge or deletion; the age of tombstones is measured against it.
     latest: Now,
     /// Time of the next removal of expired tombstones; `None` if there is no tombstone.
@@ -201,6 +210,8 @@ impl Names {
             changed_answers: ChangedAnswers::default(),
             local_changes: Ids::new(),
             withheld: Withheld::default(),
+            signed: None,
+            authority: None,
             latest: Now::ZERO,
             next_sweep: None,
             next_make_room: Now::ZERO,
@@ -216,9 +227,10 @@ impl Names {
         &self.domain
     }
 
-    /// Returns the entries in storage order, with tombstones, but without those that describe IPv6 addresses.
+    /// Returns the entries that count in storage order, with tombstones, but without those that describe IPv6 addresses.
     pub fn names(&self) -> impl Iterator<Item = (&Id, State)> {
-        self.entries().filter(|(id, _)| !is_internal(id))
+        self.entries()
+            .filter(|(id, _)| !is_internal(id) && self.counts(id))
     }
 
     /// Returns all entries in storage order, tombstones included.
@@ -236,7 +248,9 @@ impl Names {
 
     /// Returns the live entries of a lower-cased hostname in storage order.
     pub fn answers<'a>(&'a self, lower: &'a str) -> impl Iterator<Item = &'a Id> {
-        let live = self.named(lower).filter(|(_, state)| state.is_live());
+        let live = self
+            .named(lower)
+            .filter(|(id, state)| state.is_live() && self.counts(id));
         live.map(|(id, _)| id)
     }
 
@@ -245,7 +259,7 @@ impl Names {
     #[must_use]
     pub fn reverse(&self, addr: IpAddr) -> Option<&Id> {
         let ids = self.by_addr.get(&addr)?.iter().map(|id| &**id);
-        let live = ids.filter(|id| !is_internal(id) && self.is_live(id));
+        let live = ids.filter(|id| !is_internal(id) && self.is_live(id) && self.counts(id));
         live.min_by_key(|id| (!self.entries.contains_key(*id), !id.tags().is_primary))
     }
 
@@ -391,7 +405,7 @@ impl Names {
             None if !self.make_room(out.now(), self.local_peer) => {
                 return Err(NameError::TooMany(MAX_PER_ORIGIN));
             }
-            None => (Arc::new(id), State::default()),
+            None => (Arc::new(id), self.first_state(out)),
         };
         self.set(&id, state, Now::ZERO);
         self.announce(out, Ids::from([id]));
@@ -572,6 +586,7 @@ impl Names {
         if self.retained.remove(id).is_some() {
             self.mark_answer_changed(id);
         }
+        self.drop_signature(id);
         let before = self.entries.insert(Arc::clone(id), Stored { state, expires });
         let key = id.key();
         self.checksum.add(key, state.record_version());
@@ -634,6 +649,7 @@ impl Names {
         let Some(Stored { state, .. }) = self.entries.remove(id) else {
             return;
         };
+        self.drop_signature(id);
         let key = id.key();
         if self.by_key.get(&key) == Some(id) {
             self.by_key.remove(&key);
@@ -660,10 +676,14 @@ impl Names {
         received: Received,
         result: &mut MergeResult,
     ) {
+        if !self.is_acceptable(&received) {
+            return self.skip(1);
+        }
         let Received {
             id,
             mut state,
             mut age,
+            mut signature,
         } = received;
         let now = out.now();
         self.latest = now;
@@ -690,10 +710,23 @@ impl Names {
                     tombstone: tombstone(out),
                 };
                 age = Duration::ZERO;
+                signature = None;
                 corrects = true;
             }
         } else if !out.is_known(id.origin()) {
-            return self.add_pending(now, id, state, age);
+            // An entry that is not later than the stored one was not verified.
+            if stored.is_none_or(|(_, stored)| state.is_later_than(stored.state)) {
+                self.add_pending(
+                    now,
+                    Received {
+                        id,
+                        state,
+                        age,
+                        signature,
+                    },
+                );
+            }
+            return;
         }
         let expires = now + TOMBSTONE_LIFE.saturating_sub(age);
         let id = match stored {
@@ -702,6 +735,7 @@ impl Names {
                 // whatever its age.
                 let late = stored.state.is_live() && !state.is_live();
                 self.set(&id, state, if late { now + TOMBSTONE_LIFE } else { expires });
+                self.keep_signature(&id, signature);
                 result.merged.insert(Arc::clone(&id));
                 id
             }
@@ -711,6 +745,7 @@ impl Names {
             None => {
                 let id = Arc::new(id);
                 self.set(&id, state, expires);
+                self.keep_signature(&id, signature);
                 if corrects {
                     result.corrected.insert(Arc::clone(&id))
                 } else {
@@ -723,16 +758,32 @@ impl Names {
     }
 
     /// Keeps an entry of a peer that is not in the topology: the peer has left, or has joined only now.
-    fn add_pending(&mut self, now: Now, id: Id, state: State, age: Duration) {
+    fn add_pending(&mut self, now: Now, received: Received) {
+        let Received {
+            id,
+            state,
+            age,
+            signature,
+        } = received;
         let expires = now + TOMBSTONE_LIFE.saturating_sub(age);
         let stored = Stored { state, expires };
         let room = self.pending.len() < MAX_PENDING;
         match self.pending.get_mut(&id) {
-            Some(known) if state.is_later_than(known.stored.state) => known.stored = stored,
+            Some(known) if state.is_later_than(known.stored.state) => {
+                known.stored = stored;
+                known.signature = signature;
+            }
             Some(_) => {}
             None if room => {
                 let until = now + PENDING_LIFE;
-                self.pending.insert(Arc::new(id), Pending { stored, until });
+                self.pending.insert(
+                    Arc::new(id),
+                    Pending {
+                        stored,
+                        signature,
+                        until,
+                    },
+                );
             }
             None => self.skip(1),
         }
@@ -745,10 +796,17 @@ impl Names {
         let known = |id: &Arc<Id>, _: &mut Pending| out.is_known(id.origin());
         let known: Vec<(Arc<Id>, Pending)> = self.pending.extract_if(.., known).collect();
         let mut result = MergeResult::default();
-        for (id, Pending { stored, .. }) in known {
+        for (
+            id,
+            Pending {
+                stored, signature, ..
+            },
+        ) in known
+        {
             let received = Received {
                 id: Arc::unwrap_or_clone(id),
                 state: stored.state,
+                signature,
                 age: TOMBSTONE_LIFE.saturating_sub(stored.expires.saturating_sub(now)),
             };
             self.merge_entry(out, received, &mut result);

@@ -56,7 +56,12 @@ fn state(version: u64, tombstone: i64) -> State {
 fn received(origin: usize, container: &str, name: &str, state: State) -> Received {
     let id = Id::new(container, peer(origin), ip(1), name).unwrap();
     let age = Duration::ZERO;
-    Received { id, state, age }
+    Received {
+        signature: None,
+        id,
+        state,
+        age,
+    }
 }
 
 #[test]
@@ -389,7 +394,7 @@ fn records_match_the_specification() {
     let (key, version) = names.versions().pop_first().unwrap();
     assert_eq!(
         (key, version.number, version.tag),
-        (0x6222_32c2_0dfa_024d, 2, 0x709e_6557)
+        (0x8f4a_afcf_a11a_e036, 2, 0x709e_6557)
     );
     assert!(result.contains(&key));
     assert_eq!(names.records(&mut names.versions(), 1000), bytes);

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use weave_types::network::Network;
 
+use crate::authority::is_public_suffix;
 use crate::containers::{Asker, Link};
 use crate::entry::Scope;
 use crate::gaps::Gaps;
@@ -132,6 +133,13 @@ impl<'a> Search<'a> {
         !self.found.is_empty()
     }
 
+    /// Returns whether a suffix may stand for a project or network that the asker has not chosen. Any member can create one, and
+    /// through the search list `example.com.weave.local` stands for `example.com`.
+    fn may_qualify(&self, suffix: &[u8]) -> bool {
+        let label = suffix.get(1..).and_then(|label| std::str::from_utf8(label).ok());
+        !self.zone.is_locked || is_single_label(suffix) && label.is_some_and(|label| !is_public_suffix(label))
+    }
+
     /// Tries the whole name, then `NAME.NETWORK`, then `NAME.PROJECT.DOMAIN`.
     fn for_container(&mut self, view: &View<'_>) -> bool {
         if self.on_first(self.wanted.head, &view.places, view.scope) {
@@ -144,6 +152,7 @@ impl<'a> Search<'a> {
                 }
                 if let Kind::Named(network) = place.kind
                     && self.wanted.is_inside
+                    && self.may_qualify(suffix)
                     && self.take(name, |one| one.is_on(network) && is_project(suffix, &one.scope))
                 {
                     return true;
@@ -243,6 +252,9 @@ impl<'a> Search<'a> {
         }
         let zone = self.zone;
         for (name, suffix) in splits(head) {
+            if !self.may_qualify(suffix) {
+                continue;
+            }
             if self.take(name, |one| zone.is_active(one) && names_network(suffix, one))
                 || self.take(name, |one| zone.is_active(one) && is_project(suffix, &one.scope))
             {

@@ -5,6 +5,7 @@
 //! number of entries, then for each:
 //! origin (6) | address (4) | container ID | hostname | version | time of deletion, 0 for none |
 //! age of the deletion in seconds
+//! in a locked cluster, then for each: signature (64) of its fields before the age
 //! ```
 //! Texts are preceded by their length; numbers are encoded as LEB128.
 
@@ -15,6 +16,7 @@ use weave_mesh::channel::{ChannelContext, GossipData};
 use weave_mesh::reconcile::wire::{Reader, WireError, Writer};
 use weave_mesh::reconcile::{Checksum, Reconcile, Version, Versions};
 use weave_mesh::sanitize::printable;
+use weave_mesh::signing::Signature;
 use weave_types::name::PeerName;
 
 use super::entry::{Id, MAX_VERSION, State};
@@ -61,20 +63,22 @@ impl Reconcile for Names {
     fn records(&mut self, wanted: &mut Versions, limit: usize) -> Vec<u8> {
         let mut count = 0;
         let mut records = Writer::default();
-        while records.0.len() < limit
+        let mut signatures = Vec::new();
+        while records.0.len() + signatures.len() < limit
             && let Some((key, _)) = wanted.pop_first()
         {
-            let Some(id) = self.id_of_key(key) else { continue };
-            let Some(state) = self.state(id) else { continue };
+            let Some(id) = self.id_of_key(key).cloned() else {
+                continue;
+            };
+            let Some(state) = self.state(&id) else { continue };
             count += 1;
-            records.0.extend(id.origin().to_bytes());
-            let (addr, hostname) = id.wire_form();
-            records.0.extend(addr.to_be_bytes());
-            records.bytes(id.marked_container().as_bytes());
-            records.bytes(hostname.as_bytes());
-            records.uint(state.version);
-            records.uint(state.tombstone.unsigned_abs());
-            records.uint(self.age(id).as_secs());
+            records.0.extend(signed_bytes(&id, state));
+            records.uint(self.age(&id).as_secs());
+            signatures.extend(
+                self.signature(&id, state)
+                    .iter()
+                    .flat_map(|signature| signature.0),
+            );
         }
         if count == 0 {
             return Vec::new();
@@ -82,6 +86,7 @@ impl Reconcile for Names {
         let mut out = Writer::default();
         out.uint(count);
         out.0.extend(records.0);
+        out.0.extend(signatures);
         out.0
     }
 
@@ -109,12 +114,24 @@ impl Reconcile for Names {
     }
 }
 
+/// Encodes an entry without its age.
+pub(crate) fn signed_bytes(id: &Id, state: State) -> Vec<u8> {
+    let (addr, hostname) = id.wire_form();
+    let mut out = Writer::default();
+    out.0.extend(id.origin().to_bytes());
+    out.0.extend(addr.to_be_bytes());
+    out.bytes(id.marked_container().as_bytes());
+    out.bytes(hostname.as_bytes());
+    out.uint(state.version);
+    out.uint(state.tombstone.unsigned_abs());
+    out.0
+}
+
 /// Decodes the entries of a message and counts invalid ones.
 fn decode(payload: &[u8]) -> Result<(Vec<Received>, u64), WireError> {
     let mut input = Reader(payload);
     let count = input.count(MIN_ENTRY)?;
     let mut received = Vec::with_capacity(count);
-    let mut skipped = 0;
     for _ in 0..count {
         let origin = PeerName::from_bytes(input.take(6)?);
         let addr = u32::from_be_bytes(input.array()?);
@@ -127,15 +144,23 @@ fn decode(payload: &[u8]) -> Result<(Vec<Received>, u64), WireError> {
         let state = i64::try_from(tombstone)
             .ok()
             .and_then(|time| State::new(version, time));
-        match id.zip(state) {
-            Some((id, state)) => received.push(Received {
-                id,
-                state,
-                age: Duration::from_secs(age),
-            }),
-            None => skipped += 1,
+        received.push(id.zip(state).map(|(id, state)| Received {
+            id,
+            state,
+            age: Duration::from_secs(age),
+            signature: None,
+        }));
+    }
+    if !input.0.is_empty() {
+        for entry in &mut received {
+            let signature = Signature(input.array()?);
+            if let Some(entry) = entry {
+                entry.signature = Some(signature);
+            }
         }
     }
     input.end()?;
-    Ok((received, skipped))
+    let valid = Vec::from_iter(received.into_iter().flatten());
+    let skipped = (count - valid.len()) as u64;
+    Ok((valid, skipped))
 }

@@ -88,6 +88,8 @@ pub struct Zone {
     pub awaits_docker: bool,
     /// Names that may still be missing after the start.
     pub gaps: Gaps,
+    /// Whether the cluster has host keys. No project or network then stands for a domain such as `com`.
+    pub is_locked: bool,
     /// Named networks of the cluster.
     pub networks: Arc<Networks>,
 }

@@ -85,6 +85,11 @@ impl Arbiter {
         if !view.is_available(network.subnet) || self.grants.iter().any(overlaps) {
             return Verdict::Taken;
         }
+        let granted = self.grants.iter().filter(|grant| grant.host == host);
+        let granted = granted.map(|grant| grant.definition.network.subnet);
+        if view.check_limits(host, network, granted).is_err() {
+            return Verdict::Retry;
+        }
         let definition = Definition {
             created: out.unix_now(),
             network: network.clone(),

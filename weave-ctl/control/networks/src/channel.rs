@@ -8,6 +8,7 @@ use weave_mesh::reconcile::{Version, hash};
 use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::{Limits, Provenance, Shares, correction};
 use weave_mesh::serial;
+use weave_mesh::signing::{Signature, Subject};
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 use weave_types::network::{Holder, Network, NetworkName};
@@ -35,6 +36,31 @@ pub struct Record {
     pub(crate) uses: Vec<Use>,
     /// Subnets of the pool in which the host has addresses of the default network. New networks avoid them.
     pub(crate) occupied: BTreeSet<Cidr>,
+    /// Networks that an admin has found active. They win all conflicts with others, whose age a member could make up.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) confirmed: Vec<Definition>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    signature: Option<Signature>,
+}
+
+impl Record {
+    fn signed_bytes(&self) -> Vec<u8> {
+        let fields = (
+            self.peer,
+            &self.nickname,
+            self.version,
+            &self.uses,
+            &self.occupied,
+            &self.confirmed,
+        );
+        serde_json::to_vec(&fields).unwrap_or_default()
+    }
+
+    fn is_genuine(&self, out: &dyn ChannelContext) -> bool {
+        let signature = self.signature.as_ref();
+        out.locked_keys()
+            .is_none_or(|keys| keys.accepts(self.peer, Subject::Networks, &self.signed_bytes(), signature))
+    }
 }
 
 /// Network with its age, which decides conflicts. Sorts the oldest first.
@@ -115,11 +141,14 @@ impl Records {
             version: 0,
             uses: Vec::new(),
             occupied: BTreeSet::new(),
+            confirmed: Vec::new(),
+            signature: None,
         };
         if let Some(earlier) = saved.iter().find(|record| record.peer == peer) {
-            own.version = earlier.version;
-            own.uses.clone_from(&earlier.uses);
-            own.occupied.clone_from(&earlier.occupied);
+            own = Record {
+                nickname: own.nickname,
+                ..earlier.clone()
+            };
         }
         let mut records = Self {
             own,
@@ -178,8 +207,20 @@ impl Records {
     }
 
     /// Publishes what this host uses, if that has changed.
-    pub(crate) fn set_own(&mut self, out: &mut dyn ChannelContext, uses: Vec<Use>, occupied: BTreeSet<Cidr>) {
-        if self.own.uses != uses || self.own.occupied != occupied {
+    pub(crate) fn set_own(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        uses: Vec<Use>,
+        occupied: BTreeSet<Cidr>,
+        confirmed: Vec<Definition>,
+    ) {
+        let lacks_signature = self.own.version != 0 && self.own.signature.is_none() && out.keys().is_some();
+        if self.own.uses != uses
+            || self.own.occupied != occupied
+            || self.own.confirmed != confirmed
+            || lacks_signature
+        {
+            self.own.confirmed = confirmed;
             self.own.uses = uses;
             self.own.occupied = occupied;
             self.publish(out, self.own.version.wrapping_add(1));
@@ -188,6 +229,9 @@ impl Records {
 
     fn publish(&mut self, out: &mut dyn ChannelContext, version: u64) {
         self.own.version = version;
+        self.own.signature = out
+            .keys()
+            .map(|keys| keys.sign(Subject::Networks, &self.own.signed_bytes()));
         self.must_repeat = true;
         self.store(self.own.clone().into());
         self.broadcast(out, [self.own.peer.as_u64()].into());
@@ -264,9 +308,11 @@ impl RecordSet for Records {
         let lines = payload.split(|byte| *byte == b'\n');
         for record in lines.filter_map(|line| serde_json::from_slice::<Record>(line).ok()) {
             let key = record.peer.as_u64();
-            if !self.is_member(out, record.peer) || !valid.insert(key) {
+            let is_genuine = || self.get(record.peer) == Some(&record) || record.is_genuine(out);
+            if !self.is_member(out, record.peer) || valid.contains(&key) || !is_genuine() {
                 continue;
             }
+            valid.insert(key);
             if record.peer == self.own.peer {
                 self.correct(out, record);
                 continue;

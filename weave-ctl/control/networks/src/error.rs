@@ -39,6 +39,14 @@ pub enum NetworkError {
         "there are too many networks, or requests for them (the limit is {MAX_NETWORKS}); remove unused ones"
     )]
     TooMany,
+    #[error(
+        "the network {name} is outside the scope of {host}; to allow it, run 'weave grant {host} --network {name}' on an admin"
+    )]
+    OutOfScope { host: String, name: NetworkName },
+    #[error(
+        "the networks of {host} would have more than half of {pool}; remove unused ones, or run 'weave grant {host} --no-quota' on an admin"
+    )]
+    Quota { host: String, pool: Cidr },
     #[error("there is no network {0}; 'weave network ls' lists them")]
     Unknown(NetworkName),
     /// `users` says what each host has on the network.

@@ -19,6 +19,7 @@ mod arbiter;
 mod channel;
 mod error;
 mod holds;
+mod limits;
 mod pool;
 mod registry;
 mod requests;

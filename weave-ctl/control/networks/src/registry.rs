@@ -1,5 +1,6 @@
 //! Composition of the parts, and their interface to the node.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,16 +9,18 @@ use weave_ipam::allocator::Allocator;
 use weave_ipam::blocks::Needs;
 use weave_ipam::operations::RequestId;
 use weave_ipam::ring::Ring;
+use weave_membership::members::Members;
 use weave_mesh::channel::{Channel, ChannelContext};
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
-use weave_types::network::{self, Holder, MAX_NETWORKS, Network, Networks, State};
+use weave_types::network::{self, Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State};
 
 use crate::arbiter::Arbiter;
-use crate::channel::{Message, Record, Records};
+use crate::channel::{Definition, Message, Record, Records};
 use crate::holds::Holds;
+use crate::limits::Limits;
 use crate::pool::{Pool, Subnets, is_subnet_of};
 use crate::requests::{Answer, RETRY_INTERVAL, Request, Requests};
 use crate::{NetworkError, reserve, table};
@@ -60,9 +63,36 @@ pub(crate) struct View<'a> {
     pub(crate) ring: Option<&'a Ring>,
     /// Whether the records of new neighbours have had time to arrive.
     pub(crate) is_settled: bool,
+    /// `None` without host keys.
+    pub(crate) limits: Option<Limits>,
 }
 
 impl View<'_> {
+    /// Returns whether a network is within a host's scope.
+    pub(crate) fn may_use(&self, host: PeerName, name: &NetworkName) -> bool {
+        self.limits
+            .as_ref()
+            .is_none_or(|limits| limits.may_use(host, name))
+    }
+
+    /// Checks that a host may use a network besides those in the table, and the subnets in `further`.
+    pub(crate) fn check_limits(
+        &self,
+        host: PeerName,
+        network: &Network,
+        further: impl Iterator<Item = Cidr>,
+    ) -> Result<(), NetworkError> {
+        let used = self
+            .table
+            .all()
+            .iter()
+            .filter(|entry| entry.users.iter().any(|user| user.peer == host));
+        let others = used.map(|entry| entry.network.subnet).chain(further);
+        self.limits
+            .as_ref()
+            .map_or(Ok(()), |limits| limits.check(host, network, others))
+    }
+
     /// Returns the host that decides about a subnet of the pool.
     pub(crate) fn arbiter(&self, subnet: Cidr) -> Option<PeerName> {
         let pool = self.pool.filter(|pool| is_subnet_of(subnet, pool.0))?;
@@ -97,6 +127,8 @@ pub struct Registry {
     holds: Holds,
     requests: Requests,
     arbiter: Arbiter,
+    /// `None` without host keys.
+    limits: Option<Limits>,
     table: Arc<Networks>,
     taken: Arc<Subnets>,
     /// Whether [`Self::take_table`] has yet to return the table.
@@ -117,6 +149,7 @@ impl Registry {
             config,
             requests: Requests::default(),
             arbiter: Arbiter::default(),
+            limits: None,
             table: Arc::default(),
             taken: Arc::default(),
             is_table_new: true,
@@ -126,6 +159,16 @@ impl Registry {
         };
         registry.rebuild_table();
         registry
+    }
+
+    /// Sets the members of a locked cluster.
+    pub fn set_members(&mut self, now: Now, members: Arc<Members>) {
+        self.limits = self.config.bounds().map(|bounds| Limits {
+            members,
+            pool: Pool(bounds),
+        });
+        self.rebuild_table();
+        self.poll_at = Some(now);
     }
 
     /// Returns the gossip channel.
@@ -161,8 +204,13 @@ impl Registry {
     /// Starts a request, whose result [`Self::take_answers`] returns.
     ///
     /// # Errors
-    /// If a network that is to be removed does not exist.
+    /// If a network is outside this host's scope, or is to be removed and does not exist.
     pub fn request(&mut self, now: Now, id: RequestId, request: Request) -> Result<(), NetworkError> {
+        if let Request::Hold(NetworkSpec { name, .. }, _) | Request::Remove(name) = &request
+            && let Some(limits) = &self.limits
+        {
+            limits.check_scope(self.config.name, name)?;
+        }
         if let Request::Remove(name) = &request
             && self.table.all().iter().all(|entry| entry.network.name != *name)
         {
@@ -254,6 +302,7 @@ impl Registry {
             taken: Arc::clone(&self.taken),
             ring: allocator.current_ring(),
             is_settled: self.settled_at <= now,
+            limits: self.limits.clone(),
         }
     }
 
@@ -283,7 +332,8 @@ impl Registry {
                 Message::Decide(network, verdict) => {
                     self.requests.on_verdict(out.now(), from, &network, &verdict)
                 }
-                Message::Remove(name) => self.holds.remove(&name),
+                Message::Remove(name) if view.may_use(from, &name) => self.holds.remove(&name),
+                Message::Remove(_) => {}
             }
         }
         for (to, message) in self.requests.advance(out, &view, &mut self.holds) {
@@ -314,7 +364,21 @@ impl Registry {
                 });
             }
         }
-        self.records.set_own(out, self.holds.uses(), occupied);
+        let is_admin = self
+            .limits
+            .as_ref()
+            .is_some_and(|limits| limits.is_admin(self.config.name));
+        let active = self
+            .table
+            .all()
+            .iter()
+            .filter(|entry| is_admin && entry.state == State::Active);
+        self.records.set_own(
+            out,
+            self.holds.uses(),
+            occupied,
+            active.map(Definition::from).collect(),
+        );
     }
 
     fn update_table(&mut self, now: Now) {
@@ -326,10 +390,23 @@ impl Registry {
         self.arbiter.expire(now, &self.table);
     }
 
+    fn is_own(&self, record: &Record) -> bool {
+        record.peer == self.config.name
+    }
+
     fn rebuild_table(&mut self) {
-        let entries = table::entries(self.records.all(), self.config.bounds(), self.config.name);
+        let credible = |record| match &self.limits {
+            Some(limits) if !self.is_own(record) => limits.credible(record).map(Cow::Owned),
+            _ => Some(Cow::Borrowed(record)),
+        };
+        let records = Vec::from_iter(self.records.all().filter_map(credible));
+        let entries = table::entries(
+            records.iter().map(AsRef::as_ref),
+            self.config.bounds(),
+            self.config.name,
+        );
         let subnets = entries.iter().map(|entry| entry.network.subnet);
-        let occupied = self.records.all().flat_map(|record| &record.occupied);
+        let occupied = records.iter().flat_map(|record| &record.occupied);
         self.taken = Arc::new(subnets.chain(occupied.copied()).collect());
         let table = Networks::new(self.config.pool(), self.config.ipv6, entries);
         if table != *self.table {

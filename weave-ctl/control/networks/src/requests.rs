@@ -14,6 +14,7 @@ use crate::arbiter::Verdict;
 use crate::channel::{Definition, Message};
 use crate::error::{NetworkError, check_spec};
 use crate::holds::Holds;
+use crate::limits::Limits;
 use crate::pool::{Pool, is_subnet_of};
 use crate::registry::View;
 
@@ -196,6 +197,7 @@ impl Pending {
                 };
                 let network = definition.network.clone();
                 check_spec(&spec, &network)?;
+                view.check_limits(view.own, &network, std::iter::empty())?;
                 holds.hold(now, definition, &holder)?;
                 Ok(Step::Done(Some(network)))
             }
@@ -209,7 +211,10 @@ impl Pending {
             return Some(entry.into());
         }
         let granted = self.search.granted.clone();
-        granted.filter(|granted| is_subnet_of(granted.network.subnet, pool))
+        // The arbiter's word is not enough to put containers into the subnet of another network.
+        let is_free = |subnet| view.limits.is_none() || view.overlapping(subnet).is_none();
+        granted
+            .filter(|granted| is_subnet_of(granted.network.subnet, pool) && is_free(granted.network.subnet))
     }
 
     fn create(
@@ -253,6 +258,7 @@ impl Pending {
             subnet,
             internal: spec.internal.unwrap_or_default(),
         };
+        view.check_limits(view.own, &network, std::iter::empty())?;
         let earlier = self
             .search
             .proposal
@@ -314,7 +320,8 @@ impl Search {
             // An unreachable host with addresses in the slot may have returned to the network that had it last.
             let is_doubtful = !view.owners(*slot).all(responds);
             let is_slow = self.prefers_own && view.arbiter(*slot) != Some(view.own);
-            (is_doubtful, is_slow)
+            let distrust = |limits: &Limits| view.owners(*slot).map(|owner| limits.distrust(owner)).max();
+            (is_doubtful, is_slow, view.limits.as_ref().map(distrust))
         };
         slots
             .into_iter()

@@ -34,7 +34,9 @@ pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Alloc
         !allocator.is_ephemeral() && mix(view.own.as_u64() ^ u64::from(subnet.addr)) % hosts < keepers
     };
     let is_kept = |entry: &&Entry| {
-        entry.state == State::Active && (is_keeper(entry.network.subnet, KEEPERS) || !entry.local.is_empty())
+        entry.state == State::Active
+            && view.may_use(view.own, &entry.network.name)
+            && (is_keeper(entry.network.subnet, KEEPERS) || !entry.local.is_empty())
     };
     let kept = view.table.all().iter().filter(is_kept);
     needs.subnets.extend(kept.map(|entry| entry.network.subnet));

@@ -7,7 +7,7 @@ use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 use weave_types::network::{Entry, MAX_NETWORKS, Network, State, User};
 
-use crate::channel::Record;
+use crate::channel::{Definition, Record};
 use crate::pool::{Subnets, is_subnet_of};
 
 /// Returns the networks within `bounds` that the records name. `own` is this host.
@@ -17,7 +17,12 @@ pub(crate) fn entries<'a>(
     own: PeerName,
 ) -> Vec<Entry> {
     let mut entries: BTreeMap<&Network, Entry> = BTreeMap::new();
+    let mut confirmed: BTreeMap<&Network, i64> = BTreeMap::new();
     for record in records {
+        for Definition { created, network } in &record.confirmed {
+            let oldest = confirmed.entry(network).or_insert(*created);
+            *oldest = (*oldest).min(*created);
+        }
         for used in &record.uses {
             let network = &used.definition.network;
             let entry = entries.entry(network).or_insert_with(|| Entry {
@@ -43,7 +48,10 @@ pub(crate) fn entries<'a>(
     entries.retain(|entry| {
         !entry.local.is_empty() || bounds.is_some_and(|bounds| is_subnet_of(entry.network.subnet, bounds))
     });
-    entries.sort_by_key(|entry| entry.created);
+    for entry in &mut entries {
+        entry.created = confirmed.get(&entry.network).copied().unwrap_or(entry.created);
+    }
+    entries.sort_by_key(|entry| (!confirmed.contains_key(&entry.network), entry.created));
     mark_conflicts(&mut entries);
     entries.sort_by_key(|entry| entry.local.is_empty());
     entries.truncate(MAX_NETWORKS);

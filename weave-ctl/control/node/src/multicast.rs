@@ -29,6 +29,7 @@ use weave_mesh::reconcile::{Checksum, Version, hash};
 use weave_mesh::record_set::{Keys, RecordSet};
 use weave_mesh::records::{Limits, Provenance, Shares, correction};
 use weave_mesh::serial;
+use weave_mesh::signing::{self, Signature, Subject};
 use weave_types::name::PeerName;
 
 /// Name of the mesh channel.
@@ -57,9 +58,28 @@ struct Record {
     version: u64,
     /// `None` for all groups.
     groups: Option<Groups>,
+    /// Signature of a list of groups. Any peer may widen a record to all groups, which harms nobody.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    signature: Option<Signature>,
 }
 
 impl Record {
+    fn signed_bytes(&self) -> Vec<u8> {
+        serde_json::to_vec(&(self.peer, self.uid, self.version, &self.groups)).unwrap_or_default()
+    }
+
+    fn is_genuine(&self, out: &dyn ChannelContext) -> bool {
+        let is_signed = |keys: &dyn signing::Keys| {
+            keys.accepts(
+                self.peer,
+                Subject::Multicast,
+                &self.signed_bytes(),
+                self.signature.as_ref(),
+            )
+        };
+        self.groups.is_none() || out.keys().is_none_or(is_signed)
+    }
+
     fn size(&self) -> usize {
         self.groups.as_ref().map_or(0, Groups::len)
     }
@@ -109,6 +129,7 @@ impl Multicast {
                 uid,
                 version: 0,
                 groups: None,
+                signature: None,
             },
             records: BTreeMap::new(),
             checksum: Checksum::default(),
@@ -134,6 +155,9 @@ impl Multicast {
 
     fn publish(&mut self, out: &mut dyn ChannelContext, version: u64) {
         self.own.version = version;
+        self.own.signature = out
+            .keys()
+            .map(|keys| keys.sign(Subject::Multicast, &self.own.signed_bytes()));
         self.must_repeat = true;
         self.store(self.own.clone());
         self.broadcast(out, [self.own.peer.as_u64()].into());
@@ -141,7 +165,9 @@ impl Multicast {
 
     /// Repeats the latest change once, as a broadcast misses peers while the topology changes.
     pub fn tick(&mut self, out: &mut dyn ChannelContext) {
-        if std::mem::take(&mut self.must_repeat) {
+        if self.own.version != 0 && self.own.signature.is_none() && out.keys().is_some() {
+            self.publish(out, self.own.version.wrapping_add(1));
+        } else if std::mem::take(&mut self.must_repeat) {
             self.broadcast(out, [self.own.peer.as_u64()].into());
         }
     }
@@ -210,7 +236,7 @@ impl RecordSet for Multicast {
         for record in lines.filter_map(|line| serde_json::from_slice::<Record>(line).ok()) {
             let key = record.peer.as_u64();
             let version = record.record_version();
-            if !out.is_known(record.peer) || !valid.insert(key) {
+            if !out.is_known(record.peer) || !record.is_genuine(out) || !valid.insert(key) {
                 continue;
             }
             // A peer without room has widened this host's record. That stands until the next call of `listen`.

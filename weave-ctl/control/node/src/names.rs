@@ -69,11 +69,13 @@ pub struct ZoneUpdate {
     addresses: Vec<(IpAddr, Option<Id>)>,
     /// What the zone lacks from now on, if that has changed.
     gaps: Option<Gaps>,
+    is_locked: bool,
 }
 
 impl ZoneUpdate {
     /// Writes the changes into the server's table.
     pub fn apply(self, zone: &mut Zone) {
+        zone.is_locked = self.is_locked;
         if let Some(gaps) = self.gaps {
             zone.gaps = gaps;
         }
@@ -318,6 +320,7 @@ impl NameTable {
         }
         let mut update = ZoneUpdate {
             gaps,
+            is_locked: names.authority().is_some(),
             ..ZoneUpdate::default()
         };
         for name in &changed.names {
@@ -325,7 +328,13 @@ impl NameTable {
                 let origin = id.origin();
                 let (addr, ipv6) = match id.ip() {
                     IpAddr::V4(addr) if names.is_ipv4_only(id) => (Some(addr), None),
-                    IpAddr::V4(addr) => (Some(addr), implied(self.ipv6_ranges.get(&origin), addr)),
+                    IpAddr::V4(addr) => {
+                        let implied = implied(self.ipv6_ranges.get(&origin), addr);
+                        (
+                            Some(addr),
+                            implied.filter(|ip| names.may_lead_to(id, (*ip).into())),
+                        )
+                    }
                     IpAddr::V6(addr) => (None, Some(addr)),
                 };
                 let local = origin == self.own;

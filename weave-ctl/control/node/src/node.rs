@@ -205,8 +205,8 @@ impl Node {
                 allocation_range: addresses.range,
                 default_subnet: addresses.default_subnet,
                 mode: match &addresses.init {
-                    // An ephemeral host takes no share of the first division.
-                    InitMode::Consensus(_) if config.host_key.is_ephemeral() => InitMode::Observer,
+                    // A member gets its first ring from an admin.
+                    InitMode::Seed(_) if config.host_key.is_member() => InitMode::default(),
                     mode => mode.clone(),
                 },
                 seed: rng.random(),
@@ -404,6 +404,7 @@ impl Node {
         }
         // A revocation takes effect before the next message is read.
         self.follow_roster(time);
+        self.gossip.follow_delegations(time);
         self.settle(time);
     }
 
@@ -418,6 +419,7 @@ impl Node {
             self.follow_roster(time);
             self.gossip.relay_takeovers(time);
             self.poll_networks(time);
+            self.gossip.follow_delegations(time);
             self.settle(time);
             self.serve_indirect(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
@@ -442,7 +444,7 @@ impl Node {
             self.settle(time);
         }
         self.commit(time);
-        self.announce_allowed();
+        self.announce_allowed(time);
         let given = || self.gossip.mesh.target_addresses();
         if given().ne(self.given_peers.iter().copied()) {
             self.given_peers = given().collect();

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use weave_ipam::allocator::{self, Allocator};
+use weave_ipam::delegations;
 use weave_ipam::takeover_channel::{self, TakeoverChannel, TakeoverMessage};
 use weave_mesh::ConnId;
 use weave_mesh::channel::{Channel, ChannelContext, Channels};
@@ -53,12 +54,17 @@ impl Channels for Parts {
         names.extend([policy::CHANNEL, multicast::CHANNEL]);
         names.extend([unicast::CHANNEL, indirect::CHANNEL]);
         names.extend(self.trust.is_enabled().then_some(trust::CHANNEL));
+        let has_delegations = self.trust.is_enabled() && self.addresses.is_some();
+        names.extend(has_delegations.then_some(delegations::CHANNEL));
         names
     }
 
     fn get(&mut self, name: &str) -> Option<&mut dyn Channel> {
         match (name, &mut self.addresses, &mut self.names) {
             (allocator::CHANNEL, Some(addresses), _) => Some(addresses.allocator_mut()),
+            (delegations::CHANNEL, Some(addresses), _) if self.trust.is_enabled() => {
+                Some(addresses.allocator_mut().delegations_mut())
+            }
             (takeover_channel::CHANNEL, ..) => Some(&mut self.takeovers),
             (names::CHANNEL, _, Some(names)) => Some(names.channel()),
             (weave_networks::CHANNEL, ..) => self.networks.as_mut().map(Registry::channel),
@@ -114,9 +120,13 @@ impl Gossip {
 
     /// Returns whether a message of the peer `own` may tell of changes of the allocator.
     pub(crate) fn tells_of_addresses(own: PeerName, body: &[u8]) -> bool {
-        [allocator::CHANNEL, takeover_channel::CHANNEL]
-            .iter()
-            .any(|channel| has_local_state(body, own, channel))
+        [
+            allocator::CHANNEL,
+            delegations::CHANNEL,
+            takeover_channel::CHANNEL,
+        ]
+        .iter()
+        .any(|channel| has_local_state(body, own, channel))
     }
 
     /// Lends a part its channel.
@@ -151,6 +161,26 @@ impl Gossip {
         act: impl FnOnce(&mut Allocator, &mut dyn ChannelContext),
     ) {
         self.addresses(time, |addresses, out| act(addresses.allocator_mut(), out));
+    }
+
+    /// Has the allocator apply the delegations that have arrived, and broadcasts those that it has signed.
+    pub(crate) fn follow_delegations(&mut self, time: Time) {
+        if self
+            .allocator()
+            .is_some_and(|allocator| allocator.delegations().has_news())
+        {
+            self.with_allocator(time, Allocator::follow_delegations);
+        }
+        if self
+            .allocator()
+            .is_some_and(|allocator| allocator.delegations().has_unsent())
+        {
+            self.with(time, delegations::CHANNEL, |parts, out| {
+                if let Some(addresses) = &mut parts.addresses {
+                    addresses.allocator_mut().delegations_mut().send(out);
+                }
+            });
+        }
     }
 
     /// Lends the names their channel. Returns `None` if WeaveDNS is disabled.
@@ -214,6 +244,11 @@ impl Gossip {
             mesh,
             owners,
             policies,
+            delegations: self
+                .parts
+                .addresses
+                .as_ref()
+                .map(|addresses| addresses.allocator().delegations()),
         };
         (&mut self.parts.trust, around)
     }
@@ -266,6 +301,12 @@ impl Gossip {
     pub(crate) fn send_takeover(&mut self, time: Time, to: Option<PeerName>, message: &TakeoverMessage) {
         self.forget_departed(time, message);
         self.with(time, takeover_channel::CHANNEL, |_, out| match to {
+            None if out.locked_keys().is_some() => {
+                for peer in out.membership().peers {
+                    // No route leads to this host itself.
+                    let _ = out.unicast(peer, message.encode());
+                }
+            }
             None => out.broadcast(Arc::new(message.encode())),
             // The peer that asked may have disconnected.
             Some(to) => drop(out.unicast(to, message.encode())),

@@ -1,6 +1,7 @@
 //! The node's part of the report. The daemon adds what only the kernel and its other parts know.
 
 mod paths;
+mod refused;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -22,6 +23,7 @@ use weave_names::entry::{Id, State as NameState};
 use weave_paths::sleeve::SLEEVE;
 use weave_paths::{FASTDP, PathStatus, Paths};
 use weave_types::address::IpNetwork;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
 
@@ -71,6 +73,8 @@ pub(crate) struct Sources<'a> {
     pub(crate) identity: &'a PeerIdentity,
     pub(crate) paths: &'a Paths,
     pub(crate) keyring: &'a Keyring,
+    /// `None` without host keys.
+    pub(crate) allowed: Option<&'a AllowedAddresses>,
     /// Reason why nothing can be saved.
     pub(crate) unsaved: Option<&'a str>,
 }
@@ -80,8 +84,13 @@ impl Sources<'_> {
         let ipv6_prefix = self.config.ipv6.map(|range| range.prefix().to_string());
         let ipam = gossip.addresses(self.time, |addresses, out| addresses.allocator().report(out));
         let (trust, around) = gossip.trust_with_surroundings(self.time);
-        let cluster = trust.report(&around, detail, self.lease_left);
+        let mut cluster = trust.report(&around, detail, self.lease_left);
         let ours = trust.credentials().cloned();
+        if let Some(cluster) = cluster.as_mut().filter(|_| detail == Detail::All)
+            && let Some((members, allowed)) = gossip.parts.trust.locked_members().zip(self.allowed)
+        {
+            cluster.refused = refused::list(&gossip.parts, members, allowed);
+        }
         let trees = (detail == Detail::All).then(|| gossip.mesh.broadcast_routes());
         let trees = trees.unwrap_or_default().into_iter();
         let broadcast_routes = trees.map(|(source, tree)| weave_api_types::BroadcastRoute {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 use weave_api_types::v1::cluster::{
-    AppliedRevocation, InvitationList, Locked, PasswordFinished, PasswordProgress, Recovered, Revoked,
+    AppliedRevocation, HostGrants, InvitationList, Locked, PasswordFinished, PasswordProgress, Recovered,
+    Revoked,
 };
 use weave_api_types::v1::{self, ErrorCode};
 use weave_ipam::adopt::Adopted;
@@ -254,6 +255,7 @@ replies! {
     PasswordFinished(PasswordFinished),
     Invitations(InvitationList),
     Revoked(Revoked),
+    HostGrants(HostGrants),
     AppliedRevocation(AppliedRevocation),
     /// Nicknames of the hosts that have not confirmed a revocation; `None` if it is not in force.
     Unconfirmed(Option<Vec<String>>),

@@ -12,6 +12,7 @@
 
 mod commands;
 mod confirmations;
+pub(crate) mod grants;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +52,11 @@ pub enum HostKey {
 }
 
 impl HostKey {
+    /// Returns whether the host is in a locked cluster, and no admin.
+    pub(crate) fn is_member(&self) -> bool {
+        matches!(self, Self::Saved(ours) if ours.is_locked() && !ours.roster.is_admin(ours.key.public()))
+    }
+
     /// Returns whether the host was admitted as an ephemeral one.
     #[must_use]
     pub fn is_ephemeral(&self) -> bool {

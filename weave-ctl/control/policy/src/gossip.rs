@@ -432,7 +432,7 @@ impl RecordSet for PolicyChannel {
         }
     }
 
-    fn on_agreement(&mut self) {
+    fn on_agreement(&mut self, _: PeerName) {
         self.has_received = true;
     }
 }

@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
+use weave_membership::roster::Host;
 use weave_mesh::records::Standing;
 use weave_types::name::PeerName;
 
@@ -74,7 +75,17 @@ impl Records {
         let owners = |endpoint: &Endpoint| {
             Vec::from_iter(endpoint.addresses.iter().filter_map(|address| owner(*address)))
         };
+        let hosts = self
+            .locked()
+            .into_iter()
+            .flat_map(|roster| roster.hosts().values());
+        let limited = hosts.filter(|host| host.is_member() && host.has_scope());
+        let limited = std::collections::BTreeMap::from_iter(limited.map(|host| (host.name, host)));
         let mut all: Vec<_> = all
+            .filter(|(host, endpoint)| {
+                let may_run = |host: &&Host| host.may_run(&endpoint.workload.namespace.to_ascii_lowercase());
+                limited.get(host).is_none_or(may_run)
+            })
             .filter(|(host, endpoint)| counts(endpoint) && standing(*host) != Standing::Stranger)
             .filter(|(host, endpoint)| {
                 self.locked().is_none() || owners(endpoint).iter().all(|owner| owner == host)

@@ -95,6 +95,10 @@ pub struct Invitation {
     pub is_admin: bool,
     /// Absence after which they are removed; `None` for permanent hosts.
     pub absence: Option<Duration>,
+    /// Projects to which they are limited; empty for no limit.
+    pub projects: Vec<String>,
+    /// Networks that they may use besides those of their projects.
+    pub networks: Vec<String>,
     /// How long the token is valid.
     pub lifetime: Duration,
     /// Where they reach this host, as `HOST[:PORT]`; empty for all of its known addresses.
@@ -158,6 +162,8 @@ pub async fn invite(
         uses: invitation.uses,
         seconds,
         is_admin: invitation.is_admin,
+        projects: invitation.projects,
+        networks: invitation.networks,
         absence_seconds: invitation
             .absence
             .map(|absence| absence.as_secs().try_into().unwrap_or(u32::MAX)),

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use weave_api_types::v1::cluster::{
-    AppliedRevocation, FinishPassword, Invitation, InvitationList, LockCluster, Locked, PasswordFinished,
-    PasswordProgress, Recovered, Revoked,
+    AppliedRevocation, ChangeGrants, FinishPassword, HostGrants, Invitation, InvitationList, LockCluster,
+    Locked, PasswordFinished, PasswordProgress, Recovered, Revoked,
 };
 use weave_ipam::adopt::Adopted;
 use weave_ipam::operations::ClaimOptions;
@@ -388,8 +388,18 @@ impl NodeHandle {
             seconds: terms.seconds,
             is_admin: terms.is_admin,
             absence: terms.absence_seconds,
+            projects: terms.projects.clone(),
+            networks: terms.networks.clone(),
         }))
         .await
+    }
+
+    /// Changes the scope or the grants of a host.
+    ///
+    /// # Errors
+    /// If this host is not an admin, the name does not identify a member, or a value is invalid.
+    pub async fn change_grants(&self, change: ChangeGrants) -> Result<HostGrants, RequestError> {
+        self.ask(Request::Trust(TrustRequest::Grant(change))).await
     }
 
     /// Returns the valid invitations of this host.

@@ -44,6 +44,8 @@ const KEY_IPAM_VOTER: &str = "ipam:voter";
 const IPAM_ENTRY_PREFIX: &str = "ipam:entry:";
 /// Prefix of owner records, followed by their number as sixteen hexadecimal digits.
 const IPAM_OWNER_PREFIX: &str = "ipam:owner:";
+/// Prefix of signed delegations, followed by their number as sixteen hexadecimal digits.
+const IPAM_DELEGATION_PREFIX: &str = "ipam:delegation:";
 const IPAM_PREFIX: &str = "ipam:";
 const KEY_DIRECT_PEERS: &str = "direct-peers";
 const KEY_EXPOSED: &str = "exposed";
@@ -263,12 +265,20 @@ impl Store {
             // Keys are sorted, and so are their tokens.
             state.ring.entries.push(self.parse::<Entry>(&key, &raw)?);
         }
-        for (key, raw) in self.all(IPAM_OWNER_PREFIX) {
-            let number = u64::from_str_radix(key.trim_start_matches(IPAM_OWNER_PREFIX), 16);
-            let number = number.map_err(|error| self.corrupt(&key, &error))?;
-            state.owned.insert(number, self.parse(&key, &raw)?);
-        }
+        state.owned = self.numbered(IPAM_OWNER_PREFIX)?;
+        state.delegations = self.numbered(IPAM_DELEGATION_PREFIX)?;
         Ok(Some(state))
+    }
+
+    /// Reads the values whose keys are a prefix and a hexadecimal number.
+    fn numbered<T: DeserializeOwned>(&self, prefix: &str) -> Result<BTreeMap<u64, T>, StoreError> {
+        let mut values = BTreeMap::new();
+        for (key, raw) in self.all(prefix) {
+            let number = u64::from_str_radix(key.trim_start_matches(prefix), 16);
+            let number = number.map_err(|error| self.corrupt(&key, &error))?;
+            values.insert(number, self.parse(&key, &raw)?);
+        }
+        Ok(values)
     }
 
     /// Saves changes of the allocator's state atomically. Never delayed, because other peers will rely on the changes.
@@ -308,6 +318,10 @@ impl Store {
         for (number, record) in &changes.owned {
             let value = record.as_ref().map(|r| self.json(r)).transpose()?;
             writes.push((format!("{IPAM_OWNER_PREFIX}{number:016x}"), value));
+        }
+        for (number, line) in &changes.delegations {
+            let value = line.as_ref().map(|line| self.json(line)).transpose()?;
+            writes.push((format!("{IPAM_DELEGATION_PREFIX}{number:016x}"), value));
         }
         Ok(writes)
     }

@@ -38,6 +38,7 @@ fn state(addresses: u32) -> Persisted {
         ring,
         owned: BTreeMap::from([(7, record)]),
         voter: None,
+        delegations: BTreeMap::from([(7, "a signed line".to_owned())]),
     }
 }
 

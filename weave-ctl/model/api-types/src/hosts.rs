@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::Report;
+use crate::v1::cluster::Grants;
 
 impl Report {
     /// Returns the addresses at which this host reaches other hosts, or expects those that are down.
@@ -51,6 +52,9 @@ pub struct Cluster {
     pub lease: Option<Lease>,
     /// Things that an admin should see to.
     pub warnings: Vec<String>,
+    /// Addresses, names and projects of this host that the other hosts refuse.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refused: Vec<Refused>,
     /// Hosts by nickname; empty in a report for metrics.
     pub hosts: Vec<Host>,
 }
@@ -65,6 +69,16 @@ impl Cluster {
             .filter(|host| host.lessor.as_deref() == Some(key));
         lessees.map(|host| host.nick_name.clone()).collect()
     }
+}
+
+/// Something of this host that lacks a grant, or is outside its scope.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Refused {
+    /// Command with which an admin allows it; `None` if nothing does.
+    pub command: Option<String>,
+    /// What is refused, such as `the name a.b.weave.local`.
+    pub what: String,
 }
 
 /// Permission of an ephemeral host to use its addresses.
@@ -92,6 +106,11 @@ pub struct Host {
     /// Key of the admin that renews its lease, if it is an ephemeral member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lessor: Option<String>,
+    /// Projects to which it is limited; empty for no limit.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub projects: Vec<String>,
+    #[serde(default, skip_serializing_if = "Grants::is_empty")]
+    pub grants: Grants,
     /// Addresses at which it has listened, the latest first.
     pub addresses: Vec<String>,
     /// Time since it was reachable: 0 while it is, `None` if that is unknown.

@@ -69,6 +69,7 @@ pub enum Code {
     NoCommonOverlay,
     NoFastPath,
     NoFence,
+    NoGrant,
     NoLease,
     NoPortmap,
     NoQuorum,

@@ -1,5 +1,7 @@
 //! Checks of a cluster with host keys.
 
+use std::collections::BTreeSet;
+
 use weave_api_types::hosts::{Cluster, Lease, Role};
 
 use super::{Code, Finding, View, list, seconds};
@@ -38,8 +40,26 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     shut_out
         .chain(lease)
         .chain(absent_lessors(cluster))
+        .chain(missing_grants(cluster))
         .chain(cluster.warnings.iter().map(warning))
         .collect()
+}
+
+/// Reports what the other hosts refuse from this one, with the commands that allow it.
+fn missing_grants(cluster: &Cluster) -> Option<Finding> {
+    if cluster.refused.is_empty() {
+        return None;
+    }
+    let what = BTreeSet::from_iter(cluster.refused.iter().map(|one| one.what.clone()));
+    let commands = BTreeSet::from_iter(cluster.refused.iter().filter_map(|one| one.command.as_deref()));
+    let finding = Finding::warning(
+        Code::NoGrant,
+        format!("other hosts refuse {}", list(&Vec::from_iter(what))),
+    )
+    .why("a member may use only its own addresses, names without dots, and the projects of its scope");
+    Some(commands.into_iter().fold(finding, |finding, command| {
+        finding.run(format!("on an admin: {command}"))
+    }))
 }
 
 /// Reports the admins that are unreachable although other hosts have leases from them. Those hosts report that themselves.

@@ -26,6 +26,7 @@ use crate::messages::{
     ClusterView, Container, Finding, Host, Outcome, Request, RunProbe, Silence, Test, Wanted,
 };
 use crate::recorder::{Query, Recorder};
+use crate::scope::Scope;
 use crate::{Attachment, describe, probe};
 
 /// Time limit for the answer of another host.
@@ -41,6 +42,7 @@ const MAX_ANSWERING: usize = 8;
 /// Maximum length of a text from another host, in characters.
 const MAX_TEXT: usize = 1000;
 const NOT_ALLOWED: &str = "it answers this only in a cluster with a password, or after 'weave options set --allow-inspection' there";
+const OUT_OF_SCOPE: &str = "it tells this host only of the projects in its scope";
 
 /// Source of the daemon's report.
 pub type Reporter = Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, RequestError>> + Send + Sync>;
@@ -61,7 +63,17 @@ pub struct Settings {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Asker {
     ThisHost,
-    OtherHost,
+    OtherHost(PeerName),
+}
+
+impl Asker {
+    /// Returns the projects to which the asker is limited.
+    fn scope(self, report: &Report) -> Option<Scope<'_>> {
+        match self {
+            Self::ThisHost => None,
+            Self::OtherHost(peer) => Scope::all(report).remove(peer.to_string().as_str()),
+        }
+    }
 }
 
 /// Message of the channel. The number is the asker's, and random.
@@ -176,6 +188,12 @@ impl Inspector {
             join_all(asked)
         );
         let mut hosts = Vec::from_iter(others.into_iter().flatten());
+        let scopes = Scope::all(&report);
+        for host in &mut hosts {
+            if let Some(scope) = scopes.get(host.peer.as_str()) {
+                scope.restrict(host);
+            }
+        }
         hosts.sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
         hosts.insert(0, own?);
         silent.retain(|other| hosts.iter().all(|host| host.peer != other.peer));
@@ -247,7 +265,7 @@ impl Inspector {
                 Ok(Message::Question(number, request)) if answering.len() < MAX_ANSWERING => {
                     let own = self.clone();
                     answering.spawn(timeout(SLOW_TIMEOUT, async move {
-                        if let Ok(value) = own.answer(request, Asker::OtherHost).await {
+                        if let Ok(value) = own.answer(request, Asker::OtherHost(from)).await {
                             own.send(from, &Message::Answer(number, value)).await;
                         }
                     }));
@@ -260,9 +278,7 @@ impl Inspector {
     async fn answer(&self, request: Request, asker: Asker) -> Result<Value, RequestError> {
         let answer = match request {
             Request::ClusterQuery(wanted) => {
-                let (report, world) = self.state().await?;
-                let own = describe::host(&report, &world);
-                serde_json::to_value(shortened(self.complete(own, &report, wanted, asker).await?))
+                serde_json::to_value(shortened(self.describe(wanted, asker).await?))
             }
             Request::Probe(..) if !self.allows(asker) => {
                 serde_json::to_value(Outcome::Failed(NOT_ALLOWED.to_owned()))
@@ -272,7 +288,16 @@ impl Inspector {
                 serde_json::to_value(Outcome::Opening)
             }
             Request::Probe(_, probe) => {
-                let world = world(&self.0.node).await?;
+                let (report, world) = self.state().await?;
+                let is_inside = |scope: Scope<'_>| {
+                    world
+                        .workload(probe.address)
+                        .is_some_and(|one| scope.has(&one.namespace))
+                };
+                if !asker.scope(&report).is_none_or(is_inside) {
+                    return serde_json::to_value(Outcome::Failed(OUT_OF_SCOPE.to_owned()))
+                        .map_err(RequestError::internal);
+                }
                 let outcome = probe::run(self.0.host.netlink(), &world, probe, asker).await;
                 if let (Test::Send { to, port }, Some(ifindex)) = (probe.test, world.port_of(probe.address)) {
                     let _ = self.0.recorder.send(Query::Probed(ifindex, to, port)).await;
@@ -281,6 +306,32 @@ impl Inspector {
             }
         };
         answer.map_err(RequestError::internal)
+    }
+
+    /// Describes this host, as far as the asker may know it.
+    async fn describe(&self, wanted: Wanted, asker: Asker) -> Result<Host, RequestError> {
+        let (report, world) = self.state().await?;
+        let own = describe::host(&report, &world);
+        let Some(scope) = asker.scope(&report) else {
+            return self.complete(own, &report, wanted, asker).await;
+        };
+        // Findings may name any container.
+        let mut own = self
+            .complete(
+                own,
+                &report,
+                Wanted {
+                    doctor: false,
+                    ..wanted
+                },
+                asker,
+            )
+            .await?;
+        scope.restrict(&mut own);
+        own.findings.clear();
+        own.exported.clear();
+        own.gaps.extend(wanted.doctor.then(|| OUT_OF_SCOPE.to_owned()));
+        Ok(own)
     }
 
     /// Returns whether the asker gets flows, probes and the complete `doctor`.

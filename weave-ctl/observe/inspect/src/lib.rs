@@ -29,6 +29,7 @@ mod networks;
 mod probe;
 mod recorder;
 pub mod resolve;
+mod scope;
 pub mod suggest;
 
 pub use describe::Attachment;

@@ -85,8 +85,6 @@ pub enum Purpose {
     Enrolment,
     /// Proof of a host's key on a connection that was made with a password.
     Connection,
-    /// Message to a peer that is not a neighbour.
-    Indirect,
     /// Message between an ephemeral host and its lessor.
     Lease,
     /// Question whether a revocation is in force, or its answer.
@@ -102,7 +100,6 @@ impl Purpose {
             Self::Policy => "policy",
             Self::Enrolment => "enrolment",
             Self::Connection => "connection",
-            Self::Indirect => "distant",
             Self::Lease => "lease",
             Self::Confirmation => "confirmation",
             Self::Addresses => "addresses",

@@ -58,6 +58,7 @@ fn summary(n: u64, uid: u64, version: u64, to: &[u64]) -> PeerSummary {
         connections: to.iter().map(link).collect(),
         addresses: Vec::new(),
         full_mesh_limit: None,
+        signature: None,
     }
 }
 

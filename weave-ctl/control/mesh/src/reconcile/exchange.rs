@@ -380,6 +380,13 @@ impl Mesh {
                 records.insert(key, has.unwrap_or_default());
             }
         }
+        let is_newer = |(key, version): (&u64, &Version)| {
+            version.is_newer_than(ours.get(key).copied(), rules.max_version)
+        };
+        let has_newer = list.versions.iter().any(is_newer);
+        if !has_newer {
+            notify_up_to_date(call, channel, exchange.neighbour);
+        }
         if !rules.atomic {
             self.queue_reconcile(conn, channel, |pending| pending.records = records);
             return self.request_newer(call, exchange, None, list.versions);
@@ -400,13 +407,6 @@ impl Mesh {
             } else {
                 self.statistics.counters.relays_dropped += 1;
             }
-        }
-        let is_newer = |(key, version): (&u64, &Version)| {
-            version.is_newer_than(ours.get(key).copied(), rules.max_version)
-        };
-        let has_newer = list.versions.iter().any(is_newer);
-        if !has_newer {
-            notify_up_to_date(call, channel, exchange.neighbour);
         }
         if !list.reply && (has_newer || mask != list.mask) {
             self.queue_list(
@@ -447,18 +447,32 @@ impl Mesh {
                 }
                 continue;
             }
-            if self.requests.table.len() >= MAX_REQUESTS || wanted.len() >= MAX_KEYS {
+            if wanted.len() >= MAX_KEYS {
                 self.statistics.counters.asks_refused += 1;
                 continue;
             }
+            // A neighbour that announces ever higher versions, and sends none, must not put off the request to another.
+            let earlier = self
+                .requests
+                .table
+                .remove(&entry)
+                .filter(|earlier| earlier.until > call.now);
+            let mut others = earlier
+                .iter()
+                .flat_map(|earlier| earlier.other.into_iter().chain([earlier.asked]));
             let request = Request {
                 version,
-                until: call.now + REQUEST_TIMEOUT,
+                until: earlier
+                    .as_ref()
+                    .map_or(call.now + REQUEST_TIMEOUT, |earlier| earlier.until),
                 asked: conn,
                 origin,
-                other: None,
+                other: others.find(|other| *other != conn),
             };
-            self.requests.table.insert(entry, request);
+            // Nor must one that fills the table: without an entry, the record may only arrive twice.
+            if self.requests.table.len() < MAX_REQUESTS {
+                self.requests.table.insert(entry, request);
+            }
             wanted.insert(key, known.unwrap_or_default());
         }
         if wanted.is_empty() {

@@ -89,6 +89,7 @@ mod tests {
             connections: links.iter().map(link).collect(),
             addresses: Vec::new(),
             full_mesh_limit: None,
+            signature: None,
         }
     }
 

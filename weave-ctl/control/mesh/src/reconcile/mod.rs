@@ -16,6 +16,7 @@ pub mod wire;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use sha2::{Digest as _, Sha256};
 use weave_types::name::PeerName;
 
 use super::channel::{ChannelContext, GossipData};
@@ -120,6 +121,12 @@ pub fn hash(bytes: &[u8]) -> u64 {
         mix(sum ^ u64::from_be_bytes(word)).wrapping_add(0x9e37_79b9_7f4a_7c15)
     };
     bytes.chunks(8).fold(bytes.len() as u64, fold)
+}
+
+/// Like [`hash`], for keys of records whose authors could choose the bytes so that one record takes the place of another.
+#[must_use]
+pub fn strong_hash(bytes: &[u8]) -> u64 {
+    u64::from_be_bytes(Sha256::digest(bytes).first_chunk().copied().unwrap_or_default())
 }
 
 /// Returns the bucket of a key. `buckets` is a power of two.

@@ -1,7 +1,8 @@
 //! Wire format of topology records: one for each peer, complete or with only the changed connections.
 //!
 //! ```text
-//! flags (1): 1 has a short ID, 2 incomplete, 4 has addresses, 8 has a limit | name (6) | nickname | UID (8) | version
+//! flags (1): 1 has a short ID, 2 incomplete, 4 has addresses, 8 has a limit, 16 signed
+//! name (6) | nickname | UID (8) | version | [signature (64)]
 //! [short ID (2)] | [full mesh limit] | [number of addresses | for each: length of the IP address | IP address | port (2)]
 //! [base version | hash of the resulting connections (8) | names of removed connections], if incomplete
 //! connections: name (6) | flags (1): 1 dialled, 2 established, 4 IPv4, 8 IPv6, 12 text | address
@@ -15,14 +16,16 @@ use weave_types::name::{PeerName, ShortId};
 use super::wire::{Reader, WireError, Writer};
 use super::{Version, Versions, hash, mix};
 use crate::candidates::MAX_ANNOUNCED;
-use crate::peers::Peers;
+use crate::peers::{MAX_NICKNAME, Peers};
 use crate::sanitize::printable;
+use crate::signing::Signature;
 use crate::summary::{ConnectionSummary, PeerSummary};
 
 const SHORT_ID: u8 = 1;
 const CHANGES: u8 = 2;
 const ADDRESSES: u8 = 4;
 const LIMIT: u8 = 8;
+const SIGNED: u8 = 16;
 const OUTBOUND: u8 = 1;
 const ESTABLISHED: u8 = 2;
 const IPV4: u8 = 4;
@@ -113,6 +116,21 @@ pub(crate) fn records(peers: &Peers, wanted: &mut Versions, limit: usize) -> Vec
     out.0
 }
 
+/// Returns what the signature of a record covers: its complete encoding without the signature, as receivers store it.
+pub(crate) fn signed_bytes(peer: &PeerSummary) -> Vec<u8> {
+    let nickname = printable(peer.nickname.as_bytes());
+    let unsigned = PeerSummary {
+        nickname: nickname[..nickname.floor_char_boundary(MAX_NICKNAME)].to_owned(),
+        connections: Vec::new(),
+        addresses: peer.addresses.clone(),
+        signature: None,
+        ..*peer
+    };
+    let mut out = Writer::default();
+    put(&mut out, &unsigned, peer.connections.iter(), None);
+    out.0
+}
+
 fn put<'a>(
     out: &mut Writer,
     peer: &PeerSummary,
@@ -122,12 +140,15 @@ fn put<'a>(
     let short = if peer.short_id.is_some() { SHORT_ID } else { 0 };
     let addresses = if peer.addresses.is_empty() { 0 } else { ADDRESSES };
     let limit = if peer.full_mesh_limit.is_some() { LIMIT } else { 0 };
-    out.0
-        .push(short | addresses | limit | if changes.is_some() { CHANGES } else { 0 });
+    let signed = if peer.signature.is_some() { SIGNED } else { 0 };
+    let partial = if changes.is_some() { CHANGES } else { 0 };
+    out.0.push(short | addresses | limit | signed | partial);
     out.0.extend(peer.name.to_bytes());
     out.bytes(peer.nickname.as_bytes());
     out.0.extend(peer.uid.to_be_bytes());
     out.uint(peer.version);
+    out.0
+        .extend(peer.signature.iter().flat_map(|signature| signature.0));
     if let Some(id) = peer.short_id {
         out.0.extend(id.get().to_be_bytes());
     }
@@ -216,6 +237,10 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
         let nickname = printable(input.bytes()?).into_owned();
         let uid = u64::from_be_bytes(input.array()?);
         let version = input.uint()?;
+        let signature = match flags & SIGNED {
+            0 => None,
+            _ => Some(Signature(input.array()?)),
+        };
         let short_id = match flags & SHORT_ID {
             0 => None,
             _ => ShortId::new(u16::from_be_bytes(input.array()?).into()),
@@ -250,6 +275,7 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
                 connections,
                 addresses,
                 full_mesh_limit,
+                signature,
             },
             changes,
         }));
@@ -361,6 +387,7 @@ mod tests {
                         connections,
                         addresses: Vec::new(),
                         full_mesh_limit: Some(300),
+                        signature: None,
                     }
                 };
             steps.into_iter().map(state).collect()
@@ -377,6 +404,7 @@ mod tests {
             connections: Vec::new(),
             addresses: Vec::new(),
             full_mesh_limit: None,
+            signature: None,
         })
     }
 
@@ -441,6 +469,7 @@ mod tests {
             connections: (2..100).map(link).collect(),
             addresses: Vec::new(),
             full_mesh_limit: None,
+            signature: None,
         };
         let mut peers = table();
         peers.apply(vec![record.clone()]);
@@ -473,6 +502,7 @@ mod tests {
             connections: links.iter().copied().map(link).collect(),
             addresses: Vec::new(),
             full_mesh_limit: None,
+            signature: None,
         };
         let hex = |peers: &Peers, has| {
             let mut wanted = Versions::from([(0x0200_0000_0001, has)]);

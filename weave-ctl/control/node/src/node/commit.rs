@@ -1,6 +1,7 @@
 //! Commit order: changes of the allocator are saved before the answers and messages that depend on them are sent.
 
 use weave_ipam::allocator::{CHANNEL, Persisted};
+use weave_ipam::delegations;
 use weave_ipam::operations::IpamError;
 use weave_mesh::ConnId;
 use weave_mesh::outgoing::has_local_state;
@@ -144,12 +145,14 @@ impl Node {
         let addresses = self.gossip.parts.addresses.as_mut();
         let waiting = addresses.map(|addresses| addresses.roll_back(on_disk));
         self.gossip.mesh.discard_unsent(CHANNEL);
+        self.gossip.mesh.discard_unsent(delegations::CHANNEL);
         self.pause_allocator();
         let answered = first.answers.into_iter().chain(second.answers).map(|(id, _)| id);
         let refused = answered.chain(waiting.into_iter().flatten());
         self.answer_all(refused, Err(IpamError::NotSaved.into()));
         for (conn, body) in first.messages.into_iter().chain(second.messages) {
-            if !has_local_state(&body, self.identity.name, CHANNEL) {
+            let tells = |channel| has_local_state(&body, self.identity.name, channel);
+            if !tells(CHANNEL) && !tells(delegations::CHANNEL) {
                 self.send(conn, body);
             } else {
                 self.links.discard(time.now, conn);

@@ -4,8 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use weave_membership::roster::Purpose;
 use weave_paths::message::Message;
 use weave_types::Now;
 use weave_types::name::PeerName;
@@ -30,25 +28,9 @@ pub(super) enum Occasion {
     Event,
 }
 
-/// Message with both its ends, so that a signature holds for this pair only.
-#[derive(Serialize, Deserialize)]
-struct Envelope {
-    from: PeerName,
-    to: PeerName,
-    message: Message,
-}
-
 impl Node {
     pub(super) fn send_to_indirect(&mut self, time: Time, to: PeerName, message: Message) {
-        let envelope = Envelope {
-            from: self.identity.name,
-            to,
-            message,
-        };
-        let text = match self.gossip.parts.trust.credentials() {
-            Some(ours) => ours.key.sign(Purpose::Indirect, &envelope),
-            None => serde_json::to_string(&envelope).unwrap_or_default(),
-        };
+        let text = serde_json::to_string(&message).unwrap_or_default();
         // The paths repeat what gets lost.
         if !self.gossip.mesh.has_room_for_unicast(to, text.len()) {
             return;
@@ -66,20 +48,10 @@ impl Node {
             parts.indirect.notice_at.is_some_and(is_noticed) || self.paths.has_older_neighbour();
         self.paths.set_end_to_end(roster.is_some() || !has_older_hosts);
         for (from, bytes) in parts.indirect.received.drain(..) {
-            let text = String::from_utf8_lossy(&bytes);
-            let is_signed = |roster: &weave_membership::roster::Roster| {
-                Purpose::Indirect
-                    .signer(&text)
-                    .and_then(|key| roster.member(key))
-                    .is_some_and(|host| host.name == from)
-            };
-            if let Ok(envelope) = serde_json::from_str::<Envelope>(&text)
-                && (envelope.from, envelope.to) == (from, self.identity.name)
+            if let Ok(message) = serde_json::from_slice(&bytes)
                 && self.gossip.mesh.peer(from).is_some()
-                && roster.is_none_or(is_signed)
             {
-                self.paths
-                    .on_message(time.now, &self.gossip.mesh, from, envelope.message);
+                self.paths.on_message(time.now, &self.gossip.mesh, from, message);
             }
         }
     }

@@ -1,15 +1,16 @@
 //! Effects of the roster on the other parts: connections, next hops, network policy, addresses and the disk.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use weave_ipam::IfReachable;
+use weave_membership::members::Members;
 use weave_membership::roster::{Applicant, Fingerprint, PublicKey, Refusal, Roster};
 use weave_mesh::ConnId;
 use weave_mesh::core as mesh;
 use weave_mesh::message::Message;
-use weave_types::Now;
+use weave_mesh::signing::Keys as _;
+use weave_names::authority::Authority;
 use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 
@@ -22,8 +23,6 @@ use crate::{ConnectionCommand, Output, Reply, RequestError, RequestId, Save, Tim
 pub(super) const INTERNAL: RequestId = RequestId::MAX;
 /// Number of ticks for which all members must have been reachable before the addresses of a revoked host are taken over.
 const SETTLED_TICKS: u8 = 2;
-/// Time for which an expired host is kept out of the topology, in which hosts that have not heard of that may report it.
-const EXPIRED_EXCLUSION: Duration = Duration::from_secs(60);
 
 /// Client that waits until the credentials are saved.
 pub(crate) enum Waiting {
@@ -42,8 +41,6 @@ pub(super) struct Effects {
     evicted: BTreeSet<PeerName>,
     /// Names of the ephemeral members at the last change.
     ephemeral: BTreeSet<PeerName>,
-    /// Ephemeral hosts that were removed recently, with the time.
-    expired: BTreeMap<PeerName, Now>,
     /// Ephemeral members that have not been reachable since the last revocation.
     uninformed: BTreeSet<PeerName>,
     waiting: Vec<Waiting>,
@@ -54,31 +51,13 @@ pub(super) struct Effects {
 }
 
 impl Effects {
-    /// Returns the names that are kept out of the topology and the address book.
-    fn excluded(&self) -> BTreeSet<PeerName> {
-        self.evicted.iter().chain(self.expired.keys()).copied().collect()
-    }
-
     /// Notes the ephemeral members of a changed roster. Returns the names of those that have expired.
-    fn follow_ephemeral(&mut self, now: Now, roster: &Roster) -> BTreeSet<PeerName> {
+    fn follow_ephemeral(&mut self, roster: &Roster) -> BTreeSet<PeerName> {
         let members = roster.hosts().values().filter(|host| host.is_member());
         let ephemeral = members.filter(|host| host.lease.is_some()).map(|host| host.name);
         let earlier = std::mem::replace(&mut self.ephemeral, ephemeral.collect());
-        let names = roster.names();
-        let expired = &earlier - &names;
-        self.expired.retain(|name, _| !names.contains(name));
-        self.expired.extend(expired.iter().map(|name| (*name, now)));
-        expired
+        &earlier - &roster.names()
     }
-}
-
-/// Returns the names of all hosts in the roster, each with that of its lessor if it is ephemeral.
-fn lessors(roster: &Roster) -> weave_ipam::leases::Hosts {
-    let mut hosts = Vec::from_iter(roster.hosts().values());
-    // A member may have the name of a revoked host.
-    hosts.sort_by_key(|host| host.is_member());
-    let lessor = |host| roster.lessor_of(host).map(|lessor| lessor.name);
-    hosts.into_iter().map(|host| (host.name, lessor(host))).collect()
 }
 
 impl Node {
@@ -92,6 +71,8 @@ impl Node {
             if credentials.own().is_some() {
                 self.gossip.mesh.bind_name();
                 self.update_claim();
+                self.gossip
+                    .handle(time, mesh::Input::Keys(Arc::<Members>::clone(&members)));
             }
             self.publish_handshake_config();
             for conn in self.gossip.parts.trust.connections() {
@@ -99,7 +80,20 @@ impl Node {
             }
             self.evict(time);
             self.update_path_credentials();
-            if self.gossip.parts.policy.set_credentials(time, credentials) {
+            let mut is_incomplete = self.gossip.parts.policy.set_credentials(time, credentials);
+            if members.is_locked() {
+                let lacks = self.gossip.addresses(time, |addresses, out| {
+                    addresses.allocator_mut().set_members(out, Arc::clone(&members))
+                });
+                is_incomplete |= lacks == Some(true);
+                is_incomplete |= self.gossip.names(time, |names, out| {
+                    names.channel().set_members(out, Arc::clone(&members))
+                }) == Some(true);
+                if let Some(networks) = &mut self.gossip.parts.networks {
+                    networks.set_members(time.now, members);
+                }
+            }
+            if is_incomplete {
                 self.gossip.handle(time, mesh::Input::Reconcile);
             }
         }
@@ -124,7 +118,7 @@ impl Node {
     }
 
     /// Outputs the addresses that each host may use, if they have changed.
-    pub(super) fn announce_allowed(&mut self) {
+    pub(super) fn announce_allowed(&mut self, time: Time) {
         if !std::mem::take(&mut self.is_allowed_stale) {
             return;
         }
@@ -138,6 +132,14 @@ impl Node {
             };
             Arc::new(sources.derive())
         });
+        let members = self.gossip.parts.trust.locked_members().cloned();
+        if let Some((names, (members, allowed))) =
+            self.gossip.parts.names.as_mut().zip(members.zip(allowed.clone()))
+        {
+            names.channel().set_authority(Authority { members, allowed });
+            self.out
+                .extend(names.take_zone_update(time.now).map(Output::Zone));
+        }
         if self.allowed.as_ref() != Some(&allowed) {
             self.allowed = Some(allowed.clone());
             self.out.push(Output::AllowedAddresses(allowed));
@@ -152,14 +154,11 @@ impl Node {
         };
         let evicted = ours.roster.evicted();
         let mut new = &evicted - &self.effects.evicted;
-        let was_excluded = self.effects.excluded();
-        let expired = self.effects.follow_ephemeral(time.now, &ours.roster);
+        let expired = self.effects.follow_ephemeral(&ours.roster);
         if !new.is_empty() {
             self.effects.uninformed.clone_from(&self.effects.ephemeral);
         }
         new.extend(&expired);
-        self.gossip
-            .with_allocator(time, |allocator, _| allocator.set_hosts(lessors(&ours.roster)));
         for (conn, name, why) in self.gossip.parts.trust.unwelcome() {
             tracing::info!(peer = %name, error = %why, "disconnecting");
             self.close(time, conn, ConnectionError::other(why));
@@ -180,11 +179,11 @@ impl Node {
             self.gossip
                 .names(time, |names, out| names.channel().mark_departed(out, name));
         }
-        self.effects.evicted = evicted;
-        let excluded = self.effects.excluded();
-        if excluded != was_excluded {
-            self.gossip.handle(time, mesh::Input::Exclude(excluded));
+        if evicted != self.effects.evicted || !expired.is_empty() {
+            self.gossip
+                .handle(time, mesh::Input::Exclude(&evicted | &expired));
         }
+        self.effects.evicted = evicted;
     }
 
     /// Proves this host's key on a connection that was made with the password, unless that has been done.
@@ -248,20 +247,11 @@ impl Node {
         self.gossip.parts.trust.is_unsaved |= self.effects.has_failed;
         self.gossip.trust(time, |trust, out| trust.enrol(out));
         let Effects {
-            expired,
             uninformed,
             ephemeral,
             ..
         } = &mut self.effects;
         uninformed.retain(|name| ephemeral.contains(name) && self.gossip.mesh.peer(*name).is_none());
-        if expired
-            .extract_if(.., |_, at| *at + EXPIRED_EXCLUSION <= time.now)
-            .count()
-            > 0
-        {
-            self.gossip
-                .handle(time, mesh::Input::Exclude(self.effects.excluded()));
-        }
         let owners = self.gossip.owners();
         let abandoned = &owners & &self.effects.evicted;
         let is_heir = !abandoned.is_empty() && self.is_heir(&owners);
@@ -279,12 +269,18 @@ impl Node {
         }
     }
 
-    /// Returns whether this host takes over the addresses of revoked hosts. The permanent one with the lowest name does, but
-    /// only while all others are reachable: one that is not may still get addresses from a revoked host. Some ephemeral host
+    /// Returns whether this host takes over the addresses of revoked hosts. The admin with the lowest name does, but only
+    /// while all other hosts are reachable: one that is not may still get addresses from a revoked host. Some ephemeral host
     /// may be absent at any time, so each of these need only have been reachable once.
     fn is_heir(&self, owners: &BTreeSet<PeerName>) -> bool {
         let roster = self.gossip.parts.trust.locked();
         let members = roster.map(|roster| roster.names()).unwrap_or_default();
+        let admins = BTreeSet::from_iter(
+            roster
+                .into_iter()
+                .flat_map(Roster::admins)
+                .map(|admin| admin.name),
+        );
         let members = &members - &self.effects.ephemeral;
         let owners = &(owners - &self.effects.ephemeral);
         let is_present = |peer: &&PeerName| self.mesh().peer(**peer).is_some();
@@ -293,6 +289,6 @@ impl Node {
             .filter(|peer| !self.effects.evicted.contains(peer));
         others.all(|peer| is_present(&peer) || self.mesh().has_left(*peer))
             && self.effects.uninformed.is_empty()
-            && members.iter().find(is_present) == Some(&self.identity.name)
+            && admins.iter().find(is_present) == Some(&self.identity.name)
     }
 }

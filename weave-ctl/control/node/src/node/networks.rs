@@ -108,7 +108,9 @@ impl Node {
         let Some((registry, addresses)) = parts.networks.as_mut().zip(parts.addresses.as_mut()) else {
             return;
         };
-        addresses.allocator_mut().set_network_half(registry.used_half());
+        addresses
+            .allocator_mut()
+            .set_networks(Arc::clone(registry.table()), registry.used_half());
         if let Some(table) = registry.take_table() {
             self.is_allowed_stale = true;
             self.out.push(Output::Networks(table));

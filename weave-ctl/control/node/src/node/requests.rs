@@ -233,6 +233,7 @@ impl Node {
                     identity: &self.identity,
                     paths: &self.paths,
                     keyring: &self.keyring,
+                    allowed: self.allowed.as_ref().and_then(Option::as_deref),
                     unsaved: self.saving.failure(),
                 };
                 let report = sources.report(&mut self.gossip, detail);
@@ -334,10 +335,11 @@ impl Node {
         peer: &str,
         force: bool,
     ) -> Result<When, RequestError> {
-        if self.allocator().is_some_and(Allocator::is_ephemeral) {
-            return Err(RequestError::bad(
-                "an ephemeral host cannot take addresses over: run this on a permanent one",
-            ));
+        if self
+            .allocator()
+            .is_some_and(|allocator| !allocator.may_take_over())
+        {
+            return Err(IpamError::NotAdmin.into());
         }
         let is_match = |known: &PeerSummary| known.nickname == peer || known.name.to_string() == peer;
         if !self.mesh().peers().any(is_match) {

@@ -51,7 +51,11 @@ impl Port {
         Some(&self.info.sender.as_ref()?.addresses)
     }
 
-    pub(super) fn addresses(&self) -> Vec<IpAddr> {
+    pub(crate) fn workload(&self) -> Option<&Workload> {
+        Some(&self.endpoint.as_ref()?.workload)
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         let found = self.endpoint.as_ref().map(|endpoint| &endpoint.addresses);
         self.listed_addresses().or(found).cloned().unwrap_or_default()
     }
@@ -231,7 +235,7 @@ impl Ports {
             .by_index
             .values()
             .filter(|port| port.addresses().contains(&address));
-        all.find_map(|port| Some(&*port.endpoint.as_ref()?.workload))
+        all.find_map(Port::workload)
     }
 
     /// Returns the name of each port's container, by interface index.

@@ -1,9 +1,12 @@
-//! Commands about host keys: `init` on a running cluster, `invite`, `revoke`, `lock` and `recover`.
+//! Commands about host keys: `init` on a running cluster, `invite`, `scope`, `grant`, `revoke`, `lock` and `recover`.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use weave_api_types::v1::cluster::{self, AppliedRevocation, InvitationList, Locked, Recovered, Revoked};
+use weave_api_types::v1::cluster::{
+    self, AppliedRevocation, ChangeGrants, HostGrants, InvitationList, Locked, Recovered, Revoked,
+};
+use weave_ipam::delegations::Delegations;
 use weave_membership::lease::MIN_ABSENCE;
 use weave_membership::roster::revocation::Proof;
 use weave_membership::roster::token::Invitation;
@@ -14,11 +17,12 @@ use weave_mesh::core::Mesh;
 use weave_policy::records::Records;
 use weave_types::name::PeerName;
 
-use super::{HostKey, Trust};
+use super::{HostKey, Trust, grants};
 use crate::Reply;
 
 const NO_KEYS: &str = "this cluster has no host keys: see 'weave init --help'";
 const NOT_LOCKED: &str = "anyone with the password can still join: run 'weave lock' first";
+const ADMIN_HAS_NO_SCOPE: &str = "an admin cannot be limited to projects, as it could lift the limit";
 const FULL: &str = "the roster is full; only the recovery key can add to it";
 
 /// Request about host keys (control.md 10).
@@ -35,7 +39,15 @@ pub enum TrustRequest {
         is_admin: bool,
         /// Absence after which the hosts are removed, in seconds; `None` for permanent hosts.
         absence: Option<u32>,
+        /// Scope of the hosts; empty for no limit.
+        #[serde(default)]
+        projects: Vec<String>,
+        /// Networks that they may use besides those of their projects.
+        #[serde(default)]
+        networks: Vec<String>,
     },
+    /// Changes the scope or the grants of a host.
+    Grant(ChangeGrants),
     Invitations,
     /// Withdraws the token whose ID begins like this.
     Withdraw(String),
@@ -62,6 +74,8 @@ pub(crate) struct Surroundings<'a> {
     /// Peers that own address space.
     pub(crate) owners: BTreeSet<PeerName>,
     pub(crate) policies: &'a Records,
+    /// `None` if address allocation is disabled.
+    pub(crate) delegations: Option<&'a Delegations>,
 }
 
 /// Returns the key of the member that a user means.
@@ -152,8 +166,13 @@ impl Trust {
                 seconds,
                 is_admin,
                 absence,
+                projects,
+                networks,
             } => {
                 check_absence(absence, is_admin)?;
+                if is_admin && !projects.is_empty() {
+                    return Err(ADMIN_HAS_NO_SCOPE.to_owned());
+                }
                 check_admin(&ours)?;
                 self.locked().ok_or(NOT_LOCKED)?;
                 let expires = around.now.saturating_add(seconds.into());
@@ -163,7 +182,7 @@ impl Trust {
                     expires,
                     is_admin,
                     absence,
-                    grants: Default::default(),
+                    grants: grants::scope(&projects, &networks)?,
                 };
                 let is_added = self
                     .change()
@@ -181,6 +200,8 @@ impl Trust {
                         seconds: one.expires.abs_diff(around.now).try_into().unwrap_or(u32::MAX),
                         is_admin: one.is_admin,
                         absence_seconds: one.absence,
+                        projects: one.grants.projects.iter().cloned().collect(),
+                        networks: one.grants.networks.iter().cloned().collect(),
                     })
                 };
                 let invitations = ours.invitations.iter().filter_map(valid).collect();
@@ -196,6 +217,7 @@ impl Trust {
                 Ok(().into())
             }
             TrustRequest::Revoke { host, recovery } => self.revoke(around, &ours, &host, recovery.as_ref()),
+            TrustRequest::Grant(change) => self.grant(around, &ours, &change),
             TrustRequest::Lock { force } => self.lock(around, &ours, force),
             TrustRequest::Recover(_) if self.key.is_ephemeral() => {
                 Err("an ephemeral host cannot be an admin: run this on a permanent one".to_owned())
@@ -250,7 +272,9 @@ impl Trust {
                     || around.mesh.remembered(name).is_some()
                     || around.owners.contains(&name)
             };
-            let revocation = roster.revocation(key, around.policies.signed_by(key), is_met);
+            let mut keeps = around.policies.signed_by(key);
+            keeps.extend(around.delegations.into_iter().flat_map(|all| all.signed_by(key)));
+            let revocation = roster.revocation(key, keeps, is_met);
             self.add(&[recovery.unwrap_or(&ours.key).sign(Purpose::Roster, &revocation)]);
         }
         let after = self.roster().ok_or(NO_KEYS)?;
@@ -274,6 +298,44 @@ impl Trust {
             record: proof.ok_or(FULL)?.encode(),
         }
         .into())
+    }
+
+    fn grant(
+        &mut self,
+        around: &Surroundings<'_>,
+        ours: &Credentials,
+        change: &ChangeGrants,
+    ) -> Result<Reply, String> {
+        check_admin(ours)?;
+        let roster = &ours.roster;
+        let key = find(roster, around.mesh, &change.host)?;
+        let host = roster
+            .member(key)
+            .ok_or_else(|| format!("{} is no longer a member", change.host))?;
+        let new = grants::changed(host.grants.clone(), change)?;
+        if host.role == Role::Admin
+            && change
+                .projects
+                .as_ref()
+                .is_some_and(|projects| !projects.is_empty())
+        {
+            return Err(ADMIN_HAS_NO_SCOPE.to_owned());
+        }
+        let answer = HostGrants {
+            nickname: host.nickname.clone(),
+            projects: new
+                .projects
+                .iter()
+                .filter(|_| host.role != Role::Admin)
+                .cloned()
+                .collect(),
+            grants: grants::describe(&new),
+            unreachable: unreachable(around, roster),
+        };
+        if new != host.grants && !self.sign(&roster.grant(key, new)) {
+            return Err(FULL.to_owned());
+        }
+        Ok(answer.into())
     }
 
     fn apply(&mut self, text: &str) -> Result<Reply, String> {

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use weave_api_types::hosts::{self, Cluster, Host, Lease};
+use weave_api_types::v1::cluster::Grants;
 use weave_membership::roster::{Refusal, Role};
 use weave_types::name::PeerName;
 
-use super::Trust;
 use super::commands::{Surroundings, report_name};
+use super::{Trust, grants};
 use crate::Detail;
 
 const CLONE: &str = "this host is a clone: another one has its key, and was there first. Run 'weave reset', and 'weave join' with a new token";
@@ -41,6 +42,8 @@ impl Trust {
                 key,
                 role,
                 lessor: None,
+                projects: Vec::new(),
+                grants: Grants::default(),
                 addresses: addresses.map(ToString::to_string).collect(),
                 last_seen_seconds: if is_in && mesh.peer(name).is_some() {
                     Some(0)
@@ -62,6 +65,14 @@ impl Trust {
             let lease = host.lease.filter(|_| host.is_member());
             Host {
                 lessor: lease.map(|lease| lease.lessor.to_string()),
+                projects: host
+                    .grants
+                    .projects
+                    .iter()
+                    .filter(|_| host.has_scope())
+                    .cloned()
+                    .collect(),
+                grants: grants::describe(&host.grants),
                 ..row(nickname, host.name, key.to_string(), role)
             }
         });
@@ -103,6 +114,7 @@ impl Trust {
                 })
             }),
             warnings,
+            refused: Vec::new(),
             hosts,
         })
     }

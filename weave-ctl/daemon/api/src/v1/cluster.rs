@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use weave_api_types::v1::addresses::{AdoptRing, AdoptedRing, OwnedAddress};
 use weave_api_types::v1::cluster::{
-    AppliedRevocation, ApplyRevocation, ChangePassword, FinishPassword, InitCluster, Invitation,
-    InvitationList, ListInvitations, LockCluster, Locked, PasswordFinished, PasswordProgress, Recover,
-    Recovered, RevokeHost, Revoked, Secret, WithdrawInvitation,
+    AppliedRevocation, ApplyRevocation, ChangeGrants, ChangePassword, FinishPassword, HostGrants,
+    InitCluster, Invitation, InvitationList, ListInvitations, LockCluster, Locked, PasswordFinished,
+    PasswordProgress, Recover, Recovered, RevokeHost, Revoked, Secret, WithdrawInvitation,
 };
 use weave_api_types::v1::{Done, Error};
 use weave_membership::roster::{Hex, SecretKey};
@@ -30,6 +30,7 @@ pub(crate) fn routes() -> Routes<NodeHandle> {
         .with(recover)
         .with(revoke)
         .with(apply_revocation)
+        .with(change_grants)
         .with(invite)
         .with(invitations)
         .with(withdraw)
@@ -78,6 +79,10 @@ async fn revoke(node: NodeHandle, request: RevokeHost) -> Result<Revoked, Error>
 
 async fn apply_revocation(node: NodeHandle, request: ApplyRevocation) -> Result<AppliedRevocation, Error> {
     Ok(node.apply_revocation(request.record).await?)
+}
+
+async fn change_grants(node: NodeHandle, request: ChangeGrants) -> Result<HostGrants, Error> {
+    Ok(node.change_grants(request).await?)
 }
 
 async fn invite(node: NodeHandle, request: Invitation) -> Result<Done, Error> {

@@ -213,6 +213,93 @@ impl fmt::Display for AppliedRevocation {
     }
 }
 
+/// What an admin has allowed a host besides its own addresses and names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Grants {
+    /// Addresses and prefixes that the host may send from, receive for, and name.
+    pub addresses: Vec<String>,
+    /// Domains in which it may have names with dots.
+    pub domains: Vec<String>,
+    /// Named networks that it may use although they are outside its scope.
+    pub networks: Vec<String>,
+    /// Whether it may own more than half of a subnet.
+    pub no_quota: bool,
+}
+
+impl Grants {
+    /// Returns whether nothing is granted.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl fmt::Display for Grants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kinds = [
+            ("address", &self.addresses),
+            ("domain", &self.domains),
+            ("network", &self.networks),
+        ];
+        let mut all = Vec::new();
+        for (kind, values) in kinds {
+            all.extend(values.iter().map(|value| format!("{kind} {value}")));
+        }
+        all.extend(self.no_quota.then(|| "no quota".to_owned()));
+        if all.is_empty() {
+            return f.write_str("none");
+        }
+        f.write_str(&all.join(", "))
+    }
+}
+
+/// Changes the scope or the grants of a host.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ChangeGrants {
+    /// Nickname, peer name, or at least 8 digits of the key.
+    pub host: String,
+    /// Projects to which the host is limited from now on: empty for no limit, null for no change.
+    #[serde(default)]
+    pub projects: Option<Vec<String>>,
+    #[serde(default)]
+    pub add: Grants,
+    #[serde(default)]
+    pub remove: Grants,
+}
+operation!(ChangeGrants => HostGrants, Route::post("/v1/hosts/grants", Access::Operator).secret());
+
+/// Scope and grants of a host after a change.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct HostGrants {
+    pub nickname: String,
+    /// Projects to which the host is limited; empty for no limit.
+    pub projects: Vec<String>,
+    pub grants: Grants,
+    /// Nicknames of the hosts that cannot hear of the change now.
+    pub unreachable: Vec<String>,
+}
+
+impl fmt::Display for HostGrants {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.projects.is_empty() {
+            writeln!(f, "{} may run any project.", self.nickname)?;
+        } else {
+            writeln!(f, "{} is limited to: {}", self.nickname, self.projects.join(", "))?;
+        }
+        writeln!(f, "Grants: {}", self.grants)?;
+        if self.unreachable.is_empty() {
+            return Ok(());
+        }
+        let names = self.unreachable.join(", ");
+        writeln!(
+            f,
+            "These hosts are unreachable, and learn of it when they connect: {names}"
+        )
+    }
+}
+
 /// Permission to join with a token. As a request, makes this host accept the token.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct Invitation {
@@ -228,6 +315,12 @@ pub struct Invitation {
     /// Makes the hosts ephemeral: they are removed after an absence of this many seconds, at least 30.
     #[serde(default)]
     pub absence_seconds: Option<u32>,
+    /// Projects to which the hosts are limited; empty for no limit.
+    #[serde(default)]
+    pub projects: Vec<String>,
+    /// Named networks that limited hosts may use besides those of their projects.
+    #[serde(default)]
+    pub networks: Vec<String>,
 }
 operation!(Invitation => Done, Route::post("/v1/invitations/add", Access::Operator).secret());
 
@@ -253,7 +346,11 @@ impl fmt::Display for InvitationList {
             let left = units::duration(one.seconds.into());
             [
                 format!("{:.8}", one.id),
-                role,
+                if one.projects.is_empty() {
+                    role
+                } else {
+                    format!("{role} for {}", one.projects.join(", "))
+                },
                 one.uses.to_string(),
                 format!("in {left}"),
             ]

@@ -1,0 +1,131 @@
+//! What a member may do: its addresses, names, scope and grants.
+
+use anyhow::{Result, ensure};
+use weave_tests::lab::{Host, Lab, Plan};
+use weave_tests::policy::{apply, network_policy};
+use weave_tests::process::{LIMIT, wait_for};
+
+use super::{init, join, refused, wait_output};
+
+/// Waits until a host resolves a name to exactly these addresses.
+fn wait_answers(host: &Host, name: &str, expected: &[&str]) -> Result<()> {
+    wait_for(&format!("{expected:?} for {name}"), LIMIT, || {
+        let output = host.weave(&["dns-lookup", name])?;
+        let mut answers = Vec::from_iter(output.stdout.split_whitespace());
+        answers.sort_unstable();
+        ensure!(answers == expected, "{output}");
+        Ok(Some(()))
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_member_cannot_take_addresses_or_redirect_names() {
+    Plan::mesh(2).test("member", |lab: &Lab| {
+        let (admin, member) = (lab.host(1)?, lab.host(2)?);
+        init(admin, &[])?;
+        join(member, admin, &[])?;
+        let victim = admin.attached("victim")?.1.to_string();
+        let own = member.attached("own")?.1.to_string();
+        refused(member.weave(&["rmpeer", "--force", "h1"])?, "only an admin")?;
+        refused(
+            member.weave(&["grant", "h2", "--address", &victim])?,
+            "only an admin",
+        )?;
+
+        for address in ["127.0.0.1", "169.254.169.254", "192.0.2.7", &victim] {
+            let output = member.weave(&["dns-add", address, "-h", "web.weave.local"])?;
+            ensure!(
+                output
+                    .stderr
+                    .contains("other hosts refuse the name web.weave.local"),
+                "{output}"
+            );
+        }
+        for name in ["example.com.weave.local", "web.weave.local"] {
+            member.weave(&["dns-add", &own, "-h", name])?.ok()?;
+        }
+        wait_answers(admin, "web", &[&own])?;
+        wait_answers(admin, "example.com.weave.local", &[])?;
+        let commands = [
+            "weave grant h2 --address 192.0.2.7",
+            "weave grant h2 --domain example.com",
+        ];
+        wait_output(member, "weave-ctl doctor", &commands)?;
+
+        admin
+            .weave(&["grant", "h2", "--address", "0.0.0.0/0", "--domain", "example.com"])?
+            .ok()?;
+        wait_answers(admin, "web", &[&own, "192.0.2.7"])?;
+        wait_answers(admin, "example.com.weave.local", &[&own])?;
+        wait_output(
+            member,
+            "weave-ctl hosts --grants",
+            &["h2 member any project address 0.0.0.0/0, domain example.com"],
+        )?;
+        admin
+            .weave(&["grant", "h2", "--remove", "--address", "0.0.0.0/0"])?
+            .ok()?;
+        wait_answers(admin, "web", &[&own])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_scope_limits_networks_names_labels_and_flows() {
+    Plan::mesh(2).test("scope", |lab: &Lab| {
+        let (admin, member) = (lab.host(1)?, lab.host(2)?);
+        init(admin, &[])?;
+        join(member, admin, &["--project", "shop"])?;
+        member.weave(&["network", "create", "shop_default"])?.ok()?;
+        refused(
+            member.weave(&["network", "create", "bank_default"])?,
+            "weave grant h2 --network bank_default",
+        )?;
+
+        let attach = |host: &Host, name: &str, project: &str| {
+            let container = host.container(name)?;
+            let address = host.attach(&container, &["--namespace", project, "--label=app=any"])?[0];
+            let hostname = format!("{name}.weave.local");
+            host.weave(&[
+                "dns-add",
+                &format!("netns:{}", container.netns()),
+                "-h",
+                &hostname,
+            ])?
+            .ok()?;
+            anyhow::Ok((container, address))
+        };
+        let (till, till_address) = attach(admin, "till", "shop")?;
+        let (vault, vault_address) = attach(admin, "vault", "bank")?;
+        let (thief, thief_address) = attach(member, "thief", "bank")?;
+        let (cart, cart_address) = attach(member, "cart", "shop")?;
+        wait_answers(admin, "cart.shop.weave.local", &[&cart_address.to_string()])?;
+        wait_answers(admin, "thief.bank.weave.local", &[])?;
+        wait_output(member, "weave-ctl doctor", &["weave scope h2 shop bank"])?;
+
+        cart.wait_ping(till_address)?;
+        till.wait_ping(vault_address)?;
+        let (_clerk, clerk_address) = attach(admin, "clerk", "bank")?;
+        vault.wait_ping(clerk_address)?;
+        wait_output(admin, "weave-ctl flows", &["cart", "clerk"])?;
+        wait_output(member, "weave-ctl flows", &["cart", "vault"])?;
+        let seen = member.sh("weave-ctl flows; weave-ctl ls")?;
+        ensure!(!seen.contains("clerk"), "{seen}");
+
+        let mut policy = network_policy(
+            "inside",
+            "any",
+            serde_json::json!({"ingress": [{"from": [{"podSelector": {}}]}]}),
+        );
+        policy["metadata"]["namespace"] = "bank".into();
+        apply(admin, &[policy])?;
+        let check = format!("weave-ctl policy check {thief_address} {vault_address}:80");
+        wait_output(admin, &check, &["denied"])?;
+
+        admin.weave(&["scope", "h2", "shop", "bank"])?.ok()?;
+        wait_answers(admin, "thief.bank.weave.local", &[&thief_address.to_string()])?;
+        wait_output(member, "weave-ctl flows", &["clerk"])?;
+        thief.wait_ping(vault_address)
+    });
+}

@@ -1,0 +1,490 @@
+//! Gossip channel `weave-delegations` (control.md 1.20): the signed records from which the ring follows in a cluster with host
+//! keys.
+//!
+//! # Invariants
+//! - Only delegations that count, or may count once an earlier one arrives, are kept.
+//! - The table is up to date with the records and the roster.
+
+pub(crate) mod table;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use weave_membership::members::Members;
+use weave_membership::roster::{Digest, PublicKey, Purpose};
+use weave_mesh::channel::ChannelContext;
+use weave_mesh::reconcile::{Checksum, Version};
+use weave_mesh::record_set::{Keys, RecordSet};
+use weave_mesh::records::{Limits, highest_timestamp};
+use weave_mesh::signing::Keys as _;
+use weave_types::address::{Address, Range};
+use weave_types::name::PeerName;
+
+pub use self::table::Assignment;
+use self::table::{Delegation, Signer, Table};
+
+/// Name of the mesh channel.
+pub const CHANNEL: &str = "weave-delegations";
+/// Limits of the channel, in bytes. Only members have a share; their delegations leave it when an admin confirms them.
+const LIMITS: Limits = Limits {
+    per_origin: 512 << 10,
+    ..Limits::NO_RECORDS
+};
+/// Size from which no further record is added to a message, in bytes.
+const MAX_MESSAGE: usize = 2 << 20;
+/// Bit in the key of a delegation. That of a [`Content::Usage`] is the name of its host.
+const DELEGATION_BIT: u64 = 1 << 63;
+
+/// Signed record.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Record {
+    /// Allocation range of the signer.
+    pub of: Range,
+    #[serde(flatten)]
+    pub content: Content,
+}
+
+/// What a [`Record`] says.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", tag = "kind")]
+pub enum Content {
+    /// Gives ranges new owners, or confirms their owners.
+    Delegation { assignments: Vec<Assignment> },
+    /// Numbers of the signer's addresses that are in use, by the first address of their ring entry. The highest version
+    /// counts.
+    Usage { version: u64, used: Vec<(Address, u32)> },
+}
+
+/// Delegation with a valid signature.
+#[derive(Debug)]
+struct Stored {
+    line: String,
+    digest: Digest,
+    by: PublicKey,
+    arrival: u64,
+    assignments: Vec<Assignment>,
+}
+
+/// [`Content::Usage`] with a valid signature.
+#[derive(Debug, Clone)]
+struct Usage {
+    line: String,
+    version: Version,
+    used: Vec<(Address, u32)>,
+}
+
+/// What has happened since [`Delegations::take_news`].
+#[derive(Debug, Default)]
+pub(crate) struct News {
+    /// Whether the table or a host's usage may have changed.
+    pub(crate) is_changed: bool,
+    /// Neighbours that have sent their records, or have no newer ones.
+    pub(crate) synchronised: BTreeSet<PeerName>,
+    /// Neighbours with another allocation range.
+    pub(crate) foreign: BTreeMap<PeerName, Range>,
+}
+
+/// State of the channel.
+#[derive(Debug)]
+pub struct Delegations {
+    range: Range,
+    /// `None` unless only host keys count.
+    members: Option<Arc<Members>>,
+    records: BTreeMap<u64, Stored>,
+    last_arrival: u64,
+    table: Table,
+    usage: BTreeMap<PeerName, Usage>,
+    /// Checksum of all versions, unless a record has changed since.
+    checksum: std::sync::OnceLock<Checksum>,
+    unannounced: Keys,
+    /// Delegations that have not come by gossip, and have not been broadcast.
+    unsent: Keys,
+    /// Changed delegations by arrival; `None` for removed ones.
+    unsaved: BTreeMap<u64, Option<String>>,
+    news: Option<News>,
+    /// Whether a record was refused for its signer since the roster last changed.
+    has_refused: bool,
+}
+
+fn key_of(digest: Digest) -> u64 {
+    u64::from_be_bytes(digest.0.first_chunk().copied().unwrap_or_default()) | DELEGATION_BIT
+}
+
+/// Returns the authority that a line has; `None` if it does not count.
+fn signer(members: &Members, by: PublicKey, digest: Digest) -> Option<Signer> {
+    let roster = members.roster();
+    if roster.is_admin(by) {
+        Some(Signer::Admin)
+    } else if roster.is_by_admin(by, digest) {
+        Some(Signer::FormerAdmin)
+    } else {
+        let host = roster
+            .hosts()
+            .get(&by)
+            .filter(|_| roster.is_by_member(by, digest))?;
+        Some(Signer::Member(host.name))
+    }
+}
+
+impl Delegations {
+    /// Creates the channel from the saved lines, by arrival. They count once [`Self::set_members`] is called.
+    pub(crate) fn new(range: Range, saved: BTreeMap<u64, String>) -> Self {
+        let mut delegations = Self {
+            range,
+            members: None,
+            records: BTreeMap::new(),
+            last_arrival: saved.keys().last().copied().unwrap_or_default(),
+            table: Table::default(),
+            usage: BTreeMap::new(),
+            checksum: Default::default(),
+            unannounced: Keys::new(),
+            unsent: Keys::new(),
+            unsaved: BTreeMap::new(),
+            news: None,
+            has_refused: false,
+        };
+        for (arrival, line) in saved {
+            if let Some(by) = Purpose::Addresses.signer(&line)
+                && let Ok(Record {
+                    content: Content::Delegation { assignments },
+                    ..
+                }) = serde_json::from_str(&line)
+            {
+                let digest = Digest::hash_of(line.as_bytes());
+                let stored = Stored {
+                    line,
+                    digest,
+                    by,
+                    arrival,
+                    assignments,
+                };
+                delegations.records.insert(key_of(digest), stored);
+            }
+        }
+        delegations
+    }
+
+    /// Returns the members, if only host keys count.
+    pub(crate) fn members(&self) -> Option<&Arc<Members>> {
+        self.members.as_ref()
+    }
+
+    /// Follows a change of the roster. Returns whether neighbours may have records that this host lacks now.
+    pub(crate) fn set_members(&mut self, members: Arc<Members>) -> bool {
+        self.usage.retain(|host, _| members.is_member(*host));
+        let is_first = self.members.replace(members).is_none();
+        let before = self.records.len();
+        self.evaluate();
+        std::mem::take(&mut self.has_refused) || is_first || self.records.len() < before
+    }
+
+    pub(crate) fn table(&self) -> &Table {
+        &self.table
+    }
+
+    /// Returns the numbers of used addresses that a host has reported.
+    pub(crate) fn used_by(&self, host: PeerName) -> &[(Address, u32)] {
+        self.usage.get(&host).map_or(&[], |usage| &usage.used)
+    }
+
+    /// Returns the number of delegations that a key has signed.
+    pub(crate) fn count_by(&self, key: PublicKey) -> usize {
+        self.records.values().filter(|one| one.by == key).count()
+    }
+
+    /// Returns the delegations by a key on which the table rests, for its revocation to keep.
+    #[must_use]
+    pub fn signed_by(&self, key: PublicKey) -> BTreeSet<Digest> {
+        let in_force = Keys::from_iter(self.table.parts().map(|part| part.source));
+        let signed = self.records.iter().filter(|(_, one)| one.by == key);
+        // An admin's delegation also counts as the start of a chain.
+        let is_admin = self
+            .members
+            .as_ref()
+            .is_some_and(|members| members.roster().is_admin(key));
+        let kept = signed.filter(|(key, one)| is_admin || in_force.contains(key) || self.is_passed_on(one));
+        kept.map(|(_, one)| one.digest).collect()
+    }
+
+    /// Returns whether later delegations may rest on this one.
+    fn is_passed_on(&self, delegation: &Stored) -> bool {
+        let mut assignments = delegation.assignments.iter();
+        assignments.any(|old| self.table.within(old.range).any(|one| one.version > old.version))
+    }
+
+    /// Returns whether the allocator has to look at the channel.
+    #[must_use]
+    pub fn has_news(&self) -> bool {
+        self.news.is_some()
+    }
+
+    pub(crate) fn take_news(&mut self) -> Option<News> {
+        self.news.take()
+    }
+
+    pub(crate) fn take_unsaved(&mut self) -> BTreeMap<u64, Option<String>> {
+        std::mem::take(&mut self.unsaved)
+    }
+
+    /// Returns whether [`Self::send`] has something to do.
+    #[must_use]
+    pub fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty()
+    }
+
+    /// Broadcasts the delegations that have not come by gossip.
+    pub fn send(&mut self, out: &mut dyn ChannelContext) {
+        let unsent = std::mem::take(&mut self.unsent);
+        self.broadcast(out, unsent);
+    }
+
+    fn sign(&self, content: Content) -> Option<String> {
+        let record = Record {
+            of: self.range,
+            content,
+        };
+        Some(
+            self.members
+                .as_ref()?
+                .credentials()
+                .key
+                .sign(Purpose::Addresses, &record),
+        )
+    }
+
+    /// Signs and applies a delegation. Returns its line; `None`, without any change, if it does not count.
+    pub(crate) fn delegate(&mut self, assignments: Vec<Assignment>) -> Option<String> {
+        let line = self.sign(Content::Delegation { assignments })?;
+        let key = self.store(&line, u64::MAX, None)?;
+        self.evaluate();
+        if self.table.parts().all(|part| part.source != key) {
+            self.remove(key);
+            return None;
+        }
+        self.unsent.insert(key);
+        Some(line)
+    }
+
+    /// Publishes this host's usage, if it has changed. It spreads with the periodic gossip.
+    pub(crate) fn report_usage(&mut self, own: PeerName, unix_now: i64, used: Vec<(Address, u32)>) {
+        if self.used_by(own) == used {
+            return;
+        }
+        let last = self.usage.get(&own).map_or(0, |usage| usage.version.number);
+        let version = last.saturating_add(1).max(unix_now.unsigned_abs());
+        if let Some(line) = self.sign(Content::Usage { version, used }) {
+            self.store(&line, u64::MAX, None);
+        }
+    }
+
+    /// Takes delegations that their signer has sent directly, and passes the new ones on.
+    pub(crate) fn receive_directly(&mut self, out: &dyn ChannelContext, payload: &[u8]) {
+        let new = self.merge(out, payload, None);
+        self.unsent.extend(new);
+    }
+
+    /// Merges the lines of a message, and returns the keys of the new records.
+    fn merge(&mut self, out: &dyn ChannelContext, payload: &[u8], neighbour: Option<PeerName>) -> Keys {
+        let ceiling = highest_timestamp(out.unix_now().unsigned_abs().saturating_mul(1000));
+        let lines = str::from_utf8(payload).unwrap_or_default().lines();
+        let mut new = Keys::from_iter(lines.filter_map(|line| self.store(line, ceiling, neighbour)));
+        if new.last().is_some_and(|key| key & DELEGATION_BIT != 0) {
+            self.evaluate();
+            new.retain(|key| self.version(*key).is_some());
+        }
+        if !new.is_empty() {
+            self.news.get_or_insert_default().is_changed = true;
+        }
+        new
+    }
+
+    /// Checks and stores a record whose versions do not exceed `ceiling`. Returns its key if it is new.
+    fn store(&mut self, line: &str, ceiling: u64, neighbour: Option<PeerName>) -> Option<u64> {
+        let digest = Digest::hash_of(line.as_bytes());
+        if self.records.contains_key(&key_of(digest)) {
+            return None;
+        }
+        let Record { of, content } = serde_json::from_str(line).ok()?;
+        let by = Purpose::Addresses.signer(line)?;
+        let signer = self
+            .members
+            .as_ref()
+            .and_then(|members| signer(members, by, digest));
+        self.has_refused |= signer.is_none();
+        let signer = signer?;
+        if of != self.range {
+            self.news.get_or_insert_default().foreign.insert(neighbour?, of);
+            return None;
+        }
+        self.checksum.take();
+        let line = line.to_owned();
+        match content {
+            Content::Usage { version, used } => {
+                let version = Version {
+                    number: version.min(ceiling),
+                    tag: key_of(digest) as u32,
+                };
+                self.store_usage(by, Usage { line, version, used })
+            }
+            Content::Delegation { assignments } => {
+                let is_valid = |one: &Assignment| {
+                    one.range.size() > 0
+                        && of.start <= one.range.start
+                        && one.range.end <= of.end
+                        && one.version <= ceiling
+                };
+                let signed = self.records.values().filter(|one| one.by == by);
+                let size = signed.map(|one| one.line.len()).sum::<usize>() + line.len();
+                let has_room = size <= LIMITS.per_origin || !matches!(signer, Signer::Member(_));
+                if !has_room || !assignments.iter().all(is_valid) {
+                    return None;
+                }
+                self.last_arrival += 1;
+                let arrival = self.last_arrival;
+                self.unsaved.insert(arrival, Some(line.clone()));
+                self.records.insert(
+                    key_of(digest),
+                    Stored {
+                        line,
+                        digest,
+                        by,
+                        arrival,
+                        assignments,
+                    },
+                );
+                Some(key_of(digest))
+            }
+        }
+    }
+
+    fn store_usage(&mut self, by: PublicKey, usage: Usage) -> Option<u64> {
+        let host = self.members.as_ref()?.roster().member(by)?.name;
+        let is_newer = self
+            .usage
+            .get(&host)
+            .is_none_or(|known| known.version < usage.version);
+        if !is_newer || usage.line.len() > LIMITS.per_origin {
+            return None;
+        }
+        self.usage.insert(host, usage);
+        Some(host.as_u64())
+    }
+
+    fn remove(&mut self, key: u64) {
+        if let Some(removed) = self.records.remove(&key) {
+            self.unsaved.insert(removed.arrival, None);
+        }
+        self.checksum.take();
+    }
+
+    /// Computes the table, and removes the delegations that do not count any more.
+    fn evaluate(&mut self) {
+        let Some(members) = &self.members else {
+            return;
+        };
+        let counting = self.records.iter().filter_map(|(key, one)| {
+            Some(Delegation {
+                key: *key,
+                arrival: one.arrival,
+                signer: signer(members, one.by, one.digest)?,
+                assignments: &one.assignments,
+            })
+        });
+        let counting = Vec::from_iter(counting);
+        let mut table = Table::of_admins(&counting);
+        let mut kept = Keys::from_iter(table.parts().map(|part| part.source));
+        for one in counting
+            .iter()
+            .filter(|one| matches!(one.signer, Signer::Member(_)))
+        {
+            if !one
+                .assignments
+                .iter()
+                .all(|assignment| table.supersedes(assignment))
+            {
+                kept.insert(one.key);
+            }
+        }
+        table.follow_members(
+            &counting,
+            |host| members.is_listed(host),
+            |host| members.is_admin(host),
+        );
+        for key in Vec::from_iter(self.records.keys().copied().filter(|key| !kept.contains(key))) {
+            self.remove(key);
+        }
+        self.table = table;
+        self.checksum.take();
+        self.news.get_or_insert_default().is_changed = true;
+    }
+
+    fn usage_at(&self, key: u64) -> Option<&Usage> {
+        self.usage.get(&PeerName::from_u64(key)?)
+    }
+}
+
+impl RecordSet for Delegations {
+    const LIMITS: Limits = LIMITS;
+
+    fn keys(&self) -> Keys {
+        let usage = self.usage.keys().map(|host| host.as_u64());
+        self.records.keys().copied().chain(usage).collect()
+    }
+
+    /// A delegation never changes.
+    fn version(&self, key: u64) -> Option<Version> {
+        let delegation = self
+            .records
+            .contains_key(&key)
+            .then_some(Version { number: 1, tag: 0 });
+        delegation.or_else(|| Some(self.usage_at(key)?.version))
+    }
+
+    fn sum(&self) -> Checksum {
+        let versions = || {
+            self.keys()
+                .into_iter()
+                .filter_map(|key| Some((key, self.version(key)?)))
+        };
+        *self.checksum.get_or_init(|| versions().collect())
+    }
+
+    fn unannounced(&mut self) -> &mut Keys {
+        &mut self.unannounced
+    }
+
+    fn receive(&mut self, out: &mut dyn ChannelContext, payload: &[u8]) -> (Keys, Keys) {
+        let neighbour = out.neighbour().map(|neighbour| neighbour.name);
+        let new = self.merge(out, payload, neighbour);
+        // A message with a large delegation may be only a part of what the neighbour has.
+        if let Some(neighbour) = neighbour.filter(|_| self.table.gaps(self.range).is_empty()) {
+            self.on_agreement(neighbour);
+        }
+        (new.clone(), new)
+    }
+
+    fn lines(&self, keys: &mut dyn Iterator<Item = u64>) -> Vec<u8> {
+        let mut lines = Vec::new();
+        while lines.len() < MAX_MESSAGE
+            && let Some(key) = keys.next()
+        {
+            let delegation = self.records.get(&key).map(|one| &one.line);
+            if let Some(line) = delegation.or_else(|| Some(&self.usage_at(key)?.line)) {
+                lines.extend(line.bytes().chain([b'\n']));
+            }
+        }
+        lines
+    }
+
+    /// A starting neighbour waits to hear that there are no delegations.
+    fn is_silent(&self) -> bool {
+        self.members.is_none()
+    }
+
+    fn on_agreement(&mut self, neighbour: PeerName) {
+        if self.members.is_some() {
+            self.news.get_or_insert_default().synchronised.insert(neighbour);
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Who owns each address according to a set of delegations (control.md 1.20).
+//!
+//! Each address has a version. An admin assigns it in any version, and the highest counts. After that its owner passes it on
+//! in the next version, and so forth. If an owner has signed one version twice, the delegation that arrived first counts
+//! until an admin confirms one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use weave_types::address::{Address, Range};
+use weave_types::name::PeerName;
+
+use crate::space::span;
+
+/// Number of parts from which a host gets no further one from a member, who could otherwise splinter the table.
+pub(crate) const MAX_PARTS_FROM_MEMBERS: usize = 512;
+/// Size of the table from which only admins can split parts.
+pub(crate) const MAX_PARTS: usize = 1 << 15;
+
+/// Range with its owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Fields", into = "Fields")]
+pub struct Assignment {
+    pub range: Range,
+    pub owner: PeerName,
+    pub version: u64,
+    /// Admin that takes the range over when the lease of its ephemeral owner has ended.
+    pub lessor: Option<PeerName>,
+}
+
+/// An [`Assignment`] in JSON: first address, size, owner, version, lessor.
+type Fields = (Address, u32, PeerName, u64, Option<PeerName>);
+
+impl From<Fields> for Assignment {
+    fn from((start, size, owner, version, lessor): Fields) -> Self {
+        let range = span(start, start.saturating_add(size));
+        Self {
+            range,
+            owner,
+            version,
+            lessor,
+        }
+    }
+}
+
+impl From<Assignment> for Fields {
+    fn from(one: Assignment) -> Self {
+        (
+            one.range.start,
+            one.range.size(),
+            one.owner,
+            one.version,
+            one.lessor,
+        )
+    }
+}
+
+/// Authority of a delegation's signer. Of two equal assignments, the one with more authority counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Signer {
+    /// Member with this name, who can pass on only what it owns.
+    Member(PeerName),
+    /// Admin that was revoked after it had signed.
+    FormerAdmin,
+    Admin,
+}
+
+/// Delegation, as far as the table depends on it.
+pub(super) struct Delegation<'a> {
+    pub(super) key: u64,
+    /// Number that grows with each delegation that arrives on this host.
+    pub(super) arrival: u64,
+    pub(super) signer: Signer,
+    pub(super) assignments: &'a [Assignment],
+}
+
+/// Assignment in force.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Part {
+    pub(crate) assignment: Assignment,
+    /// Key of its delegation.
+    pub(super) source: u64,
+    /// Whether a present admin has signed that.
+    pub(crate) is_confirmed: bool,
+}
+
+/// Disjoint parts by their first address. There are gaps until all delegations have arrived.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Table(BTreeMap<Address, Part>);
+
+impl Table {
+    /// Returns what the admins have assigned. The order of the delegations does not matter.
+    pub(super) fn of_admins(delegations: &[Delegation<'_>]) -> Self {
+        let by_admins = delegations
+            .iter()
+            .filter(|one| !matches!(one.signer, Signer::Member(_)));
+        let mut all =
+            Vec::from_iter(by_admins.flat_map(|one| one.assignments.iter().map(move |part| (one, part))));
+        // A longer delegation replaces the shorter ones that it repeats.
+        all.sort_by_key(|(one, part)| {
+            (
+                part.version,
+                part.owner,
+                one.signer,
+                one.assignments.len(),
+                one.key,
+            )
+        });
+        let mut table = Self::default();
+        for (delegation, assignment) in all {
+            table.set(*assignment, delegation);
+        }
+        table
+    }
+
+    /// Applies what members have passed on. `is_listed` tells whether the roster has a host, and `is_admin` whether as an
+    /// admin.
+    pub(super) fn follow_members(
+        &mut self,
+        delegations: &[Delegation<'_>],
+        is_listed: impl Fn(PeerName) -> bool,
+        is_admin: impl Fn(PeerName) -> bool,
+    ) {
+        let by_members = delegations
+            .iter()
+            .filter(|one| matches!(one.signer, Signer::Member(_)));
+        let mut all =
+            Vec::from_iter(by_members.flat_map(|one| one.assignments.iter().map(move |part| (one, part))));
+        all.sort_by_key(|(one, part)| (part.version, one.arrival));
+        let mut counts = BTreeMap::<PeerName, usize>::new();
+        for part in self.parts().filter(|_| !all.is_empty()) {
+            *counts.entry(part.assignment.owner).or_default() += 1;
+        }
+        for (delegation, next) in all {
+            let count = counts.entry(next.owner).or_default();
+            let has_room =
+                self.0.len() < MAX_PARTS && (*count < MAX_PARTS_FROM_MEMBERS || is_admin(next.owner));
+            if !has_room || !is_listed(next.owner) {
+                continue;
+            }
+            let is_predecessor = |part: &Assignment| {
+                Signer::Member(part.owner) == delegation.signer
+                    && part.version.checked_add(1) == Some(next.version)
+            };
+            for part in Vec::from_iter(self.within(next.range).filter(is_predecessor)) {
+                self.set(
+                    Assignment {
+                        range: part.range,
+                        ..*next
+                    },
+                    delegation,
+                );
+                *count += 1;
+            }
+        }
+    }
+
+    fn set(&mut self, assignment: Assignment, delegation: &Delegation<'_>) {
+        let Range { start, end } = assignment.range;
+        self.split(start);
+        self.split(end);
+        self.0.extract_if(start..end, |_, _| true).for_each(drop);
+        let part = Part {
+            assignment,
+            source: delegation.key,
+            is_confirmed: delegation.signer == Signer::Admin,
+        };
+        self.0.insert(start, part);
+    }
+
+    /// Splits the part that has addresses on both sides of a boundary.
+    fn split(&mut self, at: Address) {
+        if let Some((_, part)) = self.0.range_mut(..at).next_back()
+            && part.assignment.range.end > at
+        {
+            let mut upper = *part;
+            upper.assignment.range.start = at;
+            part.assignment.range.end = at;
+            self.0.insert(at, upper);
+        }
+    }
+
+    /// Returns all parts, ascending.
+    pub(crate) fn parts(&self) -> impl Iterator<Item = &Part> {
+        self.0.values()
+    }
+
+    /// Returns the assignments within a range, cut to it, ascending.
+    pub(crate) fn within(&self, range: Range) -> impl Iterator<Item = Assignment> {
+        let first = self
+            .0
+            .range(..=range.start)
+            .next_back()
+            .map_or(range.start, |(start, _)| *start);
+        let parts = self
+            .0
+            .range(first..range.end.max(first))
+            .map(|(_, part)| part.assignment);
+        parts
+            .filter(move |one| one.range.overlaps(range))
+            .map(move |one| Assignment {
+                range: span(one.range.start.max(range.start), one.range.end.min(range.end)),
+                ..one
+            })
+    }
+
+    /// Returns the addresses of a range that have no owner, ascending.
+    pub(crate) fn gaps(&self, range: Range) -> Vec<Range> {
+        let mut gaps = Vec::new();
+        let mut start = range.start;
+        for part in self
+            .within(range)
+            .map(|one| one.range)
+            .chain([span(range.end, range.end)])
+        {
+            gaps.extend((start < part.start).then(|| span(start, part.start)));
+            start = part.end;
+        }
+        gaps
+    }
+
+    /// Returns whether all addresses of an assignment have reached its version, so that it can never count again.
+    pub(super) fn supersedes(&self, old: &Assignment) -> bool {
+        self.gaps(old.range).is_empty() && self.within(old.range).all(|one| one.version >= old.version)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    const ADMIN: u64 = 1;
+
+    fn peer(number: u64) -> PeerName {
+        PeerName::from_u64(number).unwrap()
+    }
+
+    /// Takes signer, first address, size, owner and version of each delegation in the order of arrival. Returns the owners of
+    /// the addresses 0 to 7.
+    fn owners(signed: &[(u64, u32, u32, u64, u64)]) -> String {
+        let assignments = Vec::from_iter(signed.iter().map(|&(_, start, size, owner, version)| {
+            [Assignment::from((start, size, peer(owner), version, None))]
+        }));
+        let delegations = Vec::from_iter((0..).zip(signed).zip(&assignments).map(
+            |((arrival, one), assignments)| Delegation {
+                key: arrival,
+                arrival,
+                signer: if one.0 == ADMIN {
+                    Signer::Admin
+                } else {
+                    Signer::Member(peer(one.0))
+                },
+                assignments,
+            },
+        ));
+        let mut table = Table::of_admins(&delegations);
+        table.follow_members(&delegations, |host| host < peer(9), |host| host == peer(ADMIN));
+        let owner = |address| {
+            table
+                .within(span(address, address + 1))
+                .next()
+                .map(|one| one.owner.as_u64())
+        };
+        (0..8)
+            .map(|address| owner(address).map_or("-".to_owned(), |host| host.to_string()))
+            .collect()
+    }
+
+    #[test]
+    fn only_an_admin_or_the_owner_passes_addresses_on() {
+        let base = [(ADMIN, 0, 8, ADMIN, 0), (ADMIN, 2, 2, 2, 1), (ADMIN, 4, 4, 3, 1)];
+        let after = |more: &[_]| owners(&[&base, more].concat());
+        assert_eq!(after(&[]), "11223333");
+        for version in [0, 1, 2, 100, u64::MAX] {
+            assert_eq!(after(&[(3, 0, 4, 3, version)]), "11223333", "a theft");
+        }
+        assert_eq!(
+            after(&[(3, 0, 6, 4, 2)]),
+            "11224433",
+            "a gift with the addresses of others"
+        );
+        assert_eq!(after(&[(3, 4, 2, 9, 2)]), "11223333", "a gift to a stranger");
+        assert_eq!(
+            after(&[(4, 4, 1, 2, 3), (3, 4, 2, 4, 2)]),
+            "11222433",
+            "a chain in any order"
+        );
+        assert_eq!(
+            after(&[(3, 4, 2, 4, 2), (3, 4, 2, 3, 3)]),
+            "11224433",
+            "a gift is final"
+        );
+        assert_eq!(
+            after(&[(3, 4, 2, 4, 2), (ADMIN, 4, 4, ADMIN, 101)]),
+            "11221111",
+            "a takeover"
+        );
+        assert_eq!(owners(&[(3, 4, 2, 4, 1), (ADMIN, 0, 2, 2, 0)]), "22------");
+    }
+
+    #[test]
+    fn of_two_gifts_of_one_block_the_first_counts_until_an_admin_decides() {
+        let twice = [(ADMIN, 0, 8, 2, 0), (2, 0, 4, 4, 1), (2, 2, 4, 3, 1)];
+        assert_eq!(owners(&twice), "44443322");
+        assert_eq!(owners(&[&twice[..], &[(ADMIN, 2, 4, 3, 1)]].concat()), "44333322");
+    }
+}

@@ -1,0 +1,263 @@
+//! The ring of a cluster with host keys (control.md 1.20). It is not gossiped: each host derives it from signed delegations, so
+//! that space changes hands only with the signature of its owner or of an admin.
+//!
+//! # Invariants
+//! - Where the delegations name an owner, the ring has that owner. Elsewhere it stays as it was, until an admin signs that.
+//! - An admin confirms what members have signed, which ends their chains and settles gifts that contradict each other.
+
+use std::sync::Arc;
+
+use tracing::info;
+use weave_membership::members::Members;
+use weave_mesh::channel::ChannelContext;
+use weave_mesh::signing::Keys as _;
+use weave_types::address::Range;
+use weave_types::name::PeerName;
+
+use super::allocator::Allocator;
+use super::conflicts::Kind;
+use super::delegations::{Assignment, Delegations};
+use super::message::Unicast;
+use super::ring::{Entry, Ring, RingError, TAKEOVER_VERSION_STEP};
+
+/// Number of an admin's delegations from which it replaces them by one. A revocation of the admin has to list them all.
+const MAX_DELEGATIONS: usize = 64;
+
+impl Allocator {
+    /// Returns the gossip channel of the delegations.
+    #[must_use]
+    pub fn delegations(&self) -> &Delegations {
+        &self.delegations
+    }
+
+    /// Returns the same, for the mesh. [`Self::follow_delegations`] must follow when it has news.
+    pub fn delegations_mut(&mut self) -> &mut Delegations {
+        &mut self.delegations
+    }
+
+    /// Returns the members, if only host keys count.
+    pub(super) fn members(&self) -> Option<&Members> {
+        self.delegations.members().map(|members| &**members)
+    }
+
+    pub(super) fn has_host_keys(&self) -> bool {
+        self.members().is_some()
+    }
+
+    pub(super) fn is_admin(&self, peer: PeerName) -> bool {
+        self.members().is_some_and(|members| members.is_admin(peer))
+    }
+
+    /// Returns whether this host may take over the addresses of another.
+    #[must_use]
+    pub fn may_take_over(&self) -> bool {
+        !self.has_host_keys() || self.is_admin(self.config.name)
+    }
+
+    /// Sets the members of a cluster in which only host keys count. Returns whether neighbours may have delegations that this
+    /// host lacks now.
+    pub fn set_members(&mut self, out: &mut dyn ChannelContext, members: Arc<Members>) -> bool {
+        self.bootstrap.paxos = None;
+        let is_incomplete = self.delegations.set_members(members);
+        self.follow_delegations(out);
+        self.administer(out);
+        is_incomplete
+    }
+
+    /// Applies what has arrived on the channel of the delegations.
+    pub fn follow_delegations(&mut self, out: &mut dyn ChannelContext) {
+        let Some(news) = self.delegations.take_news() else {
+            return;
+        };
+        for neighbour in news.synchronised {
+            self.gossip.initial_sync.mark_synchronised(neighbour);
+            self.gossip.has_compared_delegations = true;
+            self.end_conflict(neighbour);
+        }
+        for (neighbour, range) in news.foreign {
+            self.on_conflict(
+                out,
+                &Ring::new(range, neighbour),
+                &RingError::DifferentRange,
+                Kind::Range,
+            );
+        }
+        if news.is_changed && self.derive_ring() {
+            self.prune_nicknames(out);
+            self.ring_updated(out);
+        }
+        self.finish();
+    }
+
+    /// Returns the assignments of the ring's addresses for which no delegation has arrived.
+    fn unsigned(&self) -> impl Iterator<Item = Assignment> {
+        let gaps = self.delegations.table().gaps(self.ring.range).into_iter();
+        gaps.flat_map(|gap| self.ring.within(gap))
+            .map(|(range, entry)| Assignment {
+                range,
+                owner: entry.peer,
+                version: 0,
+                lessor: entry.lessor,
+            })
+    }
+
+    /// Replaces the ring by the one that follows from the delegations. Returns whether an owner has changed.
+    fn derive_ring(&mut self) -> bool {
+        let table = self.delegations.table();
+        if table.parts().next().is_none() || self.ring.is_empty() && !table.gaps(self.ring.range).is_empty() {
+            return false;
+        }
+        let mut all = Vec::from_iter(table.parts().map(|part| part.assignment).chain(self.unsigned()));
+        all.sort_by_key(|one| one.range);
+        // A member's entries stay apart, as it returns them one by one.
+        all.dedup_by(|next, last| {
+            let is_joined = next.owner == last.owner && self.is_admin(last.owner);
+            if is_joined {
+                last.range.end = next.range.end;
+                last.version = last.version.max(next.version);
+            }
+            is_joined
+        });
+        let entry = |one: &Assignment| {
+            let reported = self.delegations.used_by(one.owner).iter();
+            let used = reported.filter(|(start, _)| one.range.contains(*start));
+            let free = used.fold(one.range.size(), |free, (_, count)| free.saturating_sub(*count));
+            Entry {
+                lessor: one.lessor,
+                ..Entry::new(one.range.start, one.owner, one.version as u32, free)
+            }
+        };
+        let entries = Vec::from_iter(all.iter().map(entry));
+        let owners = |entries: &[Entry]| Vec::from_iter(entries.iter().map(|one| (one.token, one.peer)));
+        let is_changed = owners(&entries) != owners(&self.ring.entries);
+        self.ring.entries = entries;
+        self.ring.seeds.clear();
+        is_changed
+    }
+
+    /// Signs ranges of `from` over to `to`, and sends that host the delegation. Returns whether it counts.
+    pub(super) fn delegate(
+        &mut self,
+        out: &mut dyn ChannelContext,
+        ranges: &[Range],
+        from: PeerName,
+        to: PeerName,
+    ) -> bool {
+        // A takeover also outranks whatever the former owner has done to its ranges while it was cut off.
+        let step = if from == self.config.name {
+            1
+        } else {
+            TAKEOVER_VERSION_STEP.into()
+        };
+        let parts = ranges
+            .iter()
+            .flat_map(|range| self.delegations.table().within(*range));
+        let assignments = parts.filter(|part| part.owner == from).map(|part| Assignment {
+            range: part.range,
+            owner: to,
+            version: part.version.saturating_add(step),
+            lessor: self.lessor_of(to),
+        });
+        let assignments = Vec::from_iter(assignments);
+        let Some(line) = self.delegations.delegate(assignments) else {
+            return false;
+        };
+        self.derive_ring();
+        if to != self.config.name {
+            // Best effort: gossip delivers it too.
+            let _ = self.send(out, to, &Unicast::Delegation(line.into()));
+        }
+        true
+    }
+
+    /// Returns whether this host signs for addresses that have no delegation. Two admins that both did so could contradict each
+    /// other, and one that has not heard from its neighbours may only lack the delegations.
+    pub(super) fn is_first_signer(&self, out: &dyn ChannelContext) -> bool {
+        let admins = self
+            .members()
+            .into_iter()
+            .flat_map(|members| members.roster().admins());
+        let admins = Vec::from_iter(admins.map(|admin| admin.name));
+        let first = admins.iter().copied().filter(|admin| out.is_known(*admin)).min();
+        first == Some(self.config.name) && (admins.len() == 1 || self.gossip.has_compared_delegations)
+    }
+
+    /// Creates the first ring, in which this admin owns everything.
+    pub(super) fn create_signed_ring(&mut self, out: &mut dyn ChannelContext) {
+        if !self.is_first_signer(out) || self.awaits_cluster(out) || self.lifecycle.read_only {
+            return;
+        }
+        if self.is_synchronised(out) {
+            info!("creating the address ring");
+            self.ring.divide(vec![self.config.name]);
+            self.confirm_delegations(out);
+            self.ring_updated(out);
+        }
+    }
+
+    /// Does an admin's duties. Called on every tick, and after a change of the roster.
+    pub(super) fn administer(&mut self, out: &mut dyn ChannelContext) {
+        let Some(members) = self
+            .members()
+            .filter(|members| members.is_admin(self.config.name))
+        else {
+            return;
+        };
+        if !self.ring.is_empty() {
+            self.confirm_delegations(out);
+        } else if members.all().nth(1).is_some() {
+            // The other host may need an address while this one is down.
+            self.start_bootstrap(out);
+        }
+    }
+
+    /// Signs all that rests on no present admin's signature.
+    fn confirm_delegations(&mut self, out: &mut dyn ChannelContext) {
+        if self.lifecycle.read_only || self.lifecycle.departed || !self.is_synchronised(out) {
+            return;
+        }
+        let own_key = self.members().map(|members| members.credentials().key.public());
+        let mut assignments = if own_key.is_some_and(|key| self.delegations.count_by(key) >= MAX_DELEGATIONS)
+        {
+            self.checkpoint()
+        } else {
+            let unconfirmed = self.delegations.table().parts().filter(|part| !part.is_confirmed);
+            unconfirmed.map(|part| part.assignment).collect()
+        };
+        if self.is_first_signer(out) {
+            assignments.extend(self.unsigned());
+        }
+        if !assignments.is_empty() {
+            self.delegations.delegate(assignments);
+            self.derive_ring();
+        }
+    }
+
+    /// Returns all assignments, with this host's adjacent ones joined.
+    fn checkpoint(&self) -> Vec<Assignment> {
+        let mut all = Vec::from_iter(self.delegations.table().parts().map(|part| part.assignment));
+        // Addresses that have never changed hands keep version 0. If this host runs from an old backup, a higher one would undo
+        // the delegations that it has forgotten.
+        let may_join = |one: &Assignment| one.owner == self.config.name && one.version > 0;
+        all.dedup_by(|next, last| {
+            let is_joined = may_join(last) && may_join(next) && last.range.end == next.range.start;
+            if is_joined {
+                last.range.end = next.range.end;
+                last.version = last.version.max(next.version);
+            }
+            is_joined
+        });
+        all
+    }
+
+    /// Tells the other hosts how many of this one's addresses are in use.
+    pub(super) fn report_usage(&mut self, out: &dyn ChannelContext) {
+        if self.has_host_keys() && !self.lifecycle.departed {
+            let ranges = self.ring.owned_ranges(self.config.name).into_iter();
+            let used = ranges.map(|range| (range.start, self.space.count_used(range)));
+            let used = used.filter(|(_, count)| *count > 0).collect();
+            self.delegations
+                .report_usage(self.config.name, out.unix_now(), used);
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Signatures of unicasts that other peers relay, in a locked cluster (wire.md 13.10). A neighbour's own unicasts need none, as
+//! its connection is authenticated.
+//!
+//! ```text
+//! message | UID of the source (8) | UID of the destination (8) | sequence number (8) | signature of all that (64)
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use weave_types::name::PeerName;
+
+use crate::core::Mesh;
+use crate::signing::{Signature, Subject};
+
+/// Number of later unicasts of its source that may overtake one.
+const WINDOW: usize = 64;
+/// Number of processes of each source whose unicasts are remembered.
+const PROCESSES: usize = 4;
+
+/// Sequence numbers of sent and received unicasts.
+#[derive(Debug, Default)]
+pub(crate) struct Replays {
+    last_sent: u64,
+    /// Latest processes of each source by UID, oldest first, each with the highest numbers received.
+    received: BTreeMap<PeerName, VecDeque<(u64, BTreeSet<u64>)>>,
+}
+
+impl Replays {
+    /// Forgets the sources for which `keep` returns false.
+    pub(crate) fn retain(&mut self, keep: impl Fn(PeerName) -> bool) {
+        self.received.retain(|peer, _| keep(*peer));
+    }
+
+    /// Notes a unicast, and returns whether it is certainly new.
+    fn is_new(&mut self, source: PeerName, uid: u64, number: u64) -> bool {
+        let processes = self.received.entry(source).or_default();
+        let Some((_, numbers)) = processes.iter_mut().find(|(known, _)| *known == uid) else {
+            if processes.len() == PROCESSES {
+                processes.pop_front();
+            }
+            processes.push_back((uid, BTreeSet::from([number])));
+            return true;
+        };
+        let is_inserted = numbers.insert(number);
+        let oldest = if numbers.len() > WINDOW {
+            numbers.pop_first()
+        } else {
+            None
+        };
+        is_inserted && oldest != Some(number)
+    }
+}
+
+impl Mesh {
+    /// Appends this host's signature to an encoded unicast, if the cluster is locked.
+    pub(crate) fn sign_unicast(&mut self, to: PeerName, body: &mut Vec<u8>) {
+        let Some(keys) = self.peers.keys().filter(|keys| keys.is_locked()) else {
+            return;
+        };
+        self.replays.last_sent += 1;
+        let their_uid = self.peers.get(to).map_or(0, |peer| peer.uid);
+        for number in [self.config.uid, their_uid, self.replays.last_sent] {
+            body.extend(number.to_be_bytes());
+        }
+        body.extend(keys.sign(Subject::Unicast, body).0);
+    }
+
+    /// Returns whether a relayed unicast for this process counts as one of `source`.
+    pub(crate) fn is_authentic(&mut self, source: PeerName, body: &[u8]) -> bool {
+        let Some(keys) = self.peers.keys().filter(|keys| keys.is_locked()) else {
+            return true;
+        };
+        let Some((signed, signature)) = body.split_last_chunk() else {
+            return false;
+        };
+        let (_, [.., their_uid, our_uid, number]) = signed.as_rchunks() else {
+            return false;
+        };
+        u64::from_be_bytes(*our_uid) == self.config.uid
+            && keys.is_signed_by(source, Subject::Unicast, signed, &Signature(*signature))
+            && self.replays.is_new(
+                source,
+                u64::from_be_bytes(*their_uid),
+                u64::from_be_bytes(*number),
+            )
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_unicast_counts_once_even_if_others_overtake_it() {
+        let source = PeerName::from_u64(1).unwrap();
+        let mut replays = Replays::default();
+        for number in (2..=WINDOW as u64).chain([1, 1000]) {
+            assert!(replays.is_new(source, 7, number));
+        }
+        assert!(
+            replays.is_new(source, 8, 5),
+            "a new process counts from the start"
+        );
+        for number in [0, 1, 2, 5, 1000] {
+            assert!(!replays.is_new(source, 7, number));
+        }
+    }
+}

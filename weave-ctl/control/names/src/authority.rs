@@ -1,0 +1,135 @@
+//! The names that a member of a cluster with host keys may have (control.md 2.10). Every host stores and relays all signed
+//! entries, and answers only with those that count, so that the order in which entries and grants arrive does not matter.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weave_membership::members::Members;
+use weave_membership::roster::Role;
+use weave_types::allowed::AllowedAddresses;
+use weave_types::hostname::strip_domain;
+use weave_types::name::PeerName;
+
+use crate::entry::{Id, Scope};
+
+/// Namespace of containers without a project.
+const DEFAULT_PROJECT: &str = "default";
+/// Generic top-level domains that no project is likely to be named after. Newer ones, such as `shop`, are common project names.
+const TOP_LEVEL_DOMAINS: [&str; 13] = [
+    "arpa", "biz", "com", "corp", "edu", "gov", "info", "int", "internal", "lan", "local", "net", "org",
+];
+
+/// Reason why something of a host does not count, with what the host lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    Address(IpAddr),
+    /// The name has dots, and is given without the local domain.
+    Domain(String),
+    Network(String),
+    Project(String),
+    /// No grant helps.
+    Never,
+}
+
+/// Members, and the addresses that they may use.
+#[derive(Clone, Debug)]
+pub struct Authority {
+    pub members: Arc<Members>,
+    pub allowed: Arc<AllowedAddresses>,
+}
+
+/// Returns whether `NAME.SUFFIX` is likely to be a name of the Internet, or of a company. `suffix` is in lower case.
+pub(crate) fn is_public_suffix(suffix: &str) -> bool {
+    let is_country = suffix.len() == 2 && suffix.bytes().all(|byte| byte.is_ascii_alphabetic());
+    is_country || suffix.contains('.') || TOP_LEVEL_DOMAINS.contains(&suffix)
+}
+
+/// Returns whether an address means something else on each host, or no single interface.
+fn is_special(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(ip) => {
+            ip.octets()[0] == 0
+                || ip.is_loopback()
+                || ip.is_link_local()
+                || ip.is_multicast()
+                || ip.is_broadcast()
+        }
+        IpAddr::V6(ip) => {
+            ip.is_unspecified() || ip.is_loopback() || ip.is_unicast_link_local() || ip.is_multicast()
+        }
+    }
+}
+
+impl Authority {
+    /// Checks that a host's names may lead to an address. Those of an admin may lead anywhere.
+    ///
+    /// # Errors
+    /// If the address is not the host's.
+    pub fn check_address(&self, origin: PeerName, address: IpAddr) -> Result<(), Refusal> {
+        let host = self.members.get(origin).ok_or(Refusal::Never)?;
+        if host.role == Role::Admin {
+            return Ok(());
+        }
+        // Not even a router that was granted 0.0.0.0/0 has these.
+        if is_special(address) {
+            return Err(Refusal::Never);
+        }
+        if !self.allowed.allows(origin, address.to_canonical()) {
+            return Err(Refusal::Address(address.to_canonical()));
+        }
+        Ok(())
+    }
+
+    /// Checks that an entry counts. `domain` is the local domain.
+    ///
+    /// # Errors
+    /// If the entry is outside its origin's scope, could hide a name of the Internet, or leads to another's address.
+    pub fn check(&self, id: &Id, domain: &str) -> Result<(), Refusal> {
+        let host = self.members.get(id.origin()).ok_or(Refusal::Never)?;
+        let scope = id.scope();
+        // Such entries would be answered to every project.
+        if scope == Scope::WeaveNet {
+            return Err(Refusal::Never);
+        }
+        let project = scope.project().unwrap_or(DEFAULT_PROJECT);
+        if !host.may_run(project) {
+            return Err(Refusal::Project(project.to_owned()));
+        }
+        if let Some(network) = id.tags().network
+            && !host.may_use_network(network.name.as_str())
+        {
+            return Err(Refusal::Network(network.name.to_string()));
+        }
+        // Through the search list, `example.com.weave.local` stands for `example.com`.
+        let head = strip_domain(id.lower(), domain).unwrap_or_default();
+        if let Some((_, suffix)) = head.split_once('.') {
+            let is_full_name =
+                scope.project() == Some(suffix) && !is_public_suffix(suffix) && id.tags().network.is_none();
+            if !is_full_name && !host.may_shadow(head) {
+                return Err(Refusal::Domain(head.to_owned()));
+            }
+        }
+        self.check_address(id.origin(), id.ip())
+    }
+
+    /// Returns the hosts whose entries may count differently than before.
+    pub(crate) fn changed_since(&self, earlier: &Self) -> BTreeSet<PeerName> {
+        let mut changed = BTreeSet::new();
+        for (one, other) in [(self, earlier), (earlier, self)] {
+            let owners = one.allowed.owners.iter();
+            let moved = owners.filter(|(prefix, owner)| other.allowed.owners.get(prefix) != Some(owner));
+            changed.extend(moved.map(|(_, owner)| *owner));
+            if Arc::ptr_eq(&one.members, &other.members) {
+                continue;
+            }
+            for host in one.members.all() {
+                let same = other.members.get(host.name);
+                if same.is_none_or(|same| same.role != host.role || same.grants != host.grants) {
+                    changed.insert(host.name);
+                }
+            }
+        }
+        changed
+    }
+}

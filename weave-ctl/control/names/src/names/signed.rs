@@ -1,0 +1,166 @@
+//! Entries in a cluster with host keys: their signatures (wire.md 13.10), and which of them count (control.md 2.10).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weave_membership::members::Members;
+use weave_mesh::channel::ChannelContext;
+use weave_mesh::signing::{Keys as _, Signature, Subject};
+use weave_types::Now;
+
+use super::{Ids, Names, Received, is_internal};
+use crate::authority::{Authority, Refusal};
+use crate::entry::{Id, MAX_VERSION, State};
+use crate::versions::signed_bytes;
+
+/// Keys of a locked cluster, and the signatures of the stored entries.
+#[derive(Debug)]
+pub(super) struct Signed {
+    members: Arc<Members>,
+    /// Entries of this host are signed when they are first sent.
+    signatures: BTreeMap<Arc<Id>, Signature>,
+}
+
+impl Names {
+    /// Sets the members of a locked cluster. Returns true if entries were dropped, which neighbours have to send again.
+    pub fn set_members(&mut self, out: &mut dyn ChannelContext, members: Arc<Members>) -> bool {
+        if let Some(signed) = &mut self.signed {
+            signed.members = members;
+            return false;
+        }
+        let signatures = BTreeMap::new();
+        self.signed = Some(Signed { members, signatures });
+        self.pending.clear();
+        let others = Vec::from_iter(
+            self.by_origin
+                .keys()
+                .copied()
+                .filter(|peer| *peer != self.local_peer),
+        );
+        for peer in &others {
+            self.forget(out.now(), *peer);
+        }
+        let own = Ids::from_iter(self.own().cloned());
+        let state = self.first_state(out);
+        for id in &own {
+            self.set(id, state, Now::ZERO);
+        }
+        self.announce(out, own);
+        !others.is_empty()
+    }
+
+    /// Returns whether only signed entries are accepted.
+    pub(crate) fn is_locked(&self) -> bool {
+        self.signed.is_some()
+    }
+
+    /// Returns the state of a new entry. With host keys its version begins at the time, so that no tombstone of an earlier
+    /// entry, which a relay may have kept, is later.
+    pub(super) fn first_state(&self, out: &dyn ChannelContext) -> State {
+        let milliseconds = out.unix_now().unsigned_abs().saturating_mul(1000);
+        State {
+            version: if self.is_locked() {
+                milliseconds & MAX_VERSION
+            } else {
+                0
+            },
+            tombstone: 0,
+        }
+    }
+
+    /// Returns whether a received entry may be merged. The signature is verified only if the entry would change something.
+    pub(super) fn is_acceptable(&self, received: &Received) -> bool {
+        let Received {
+            id, state, signature, ..
+        } = received;
+        let Some(Signed { members, .. }) = &self.signed else {
+            return true;
+        };
+        let is_old = self
+            .state(id)
+            .is_some_and(|known| known == *state || known.is_later_than(*state));
+        is_old
+            || members.accepts(
+                id.origin(),
+                Subject::Name,
+                &signed_bytes(id, *state),
+                signature.as_ref(),
+            )
+    }
+
+    /// Notes the signature of a stored entry's current state.
+    pub(super) fn keep_signature(&mut self, id: &Arc<Id>, signature: Option<Signature>) {
+        if let Some((signed, signature)) = self.signed.as_mut().zip(signature) {
+            signed.signatures.insert(Arc::clone(id), signature);
+        }
+    }
+
+    pub(super) fn drop_signature(&mut self, id: &Id) {
+        if let Some(signed) = &mut self.signed {
+            signed.signatures.remove(id);
+        }
+    }
+
+    /// Returns the signature of a stored entry; `None` unless the cluster is locked.
+    pub(crate) fn signature(&mut self, id: &Arc<Id>, state: State) -> Option<Signature> {
+        let Signed { members, signatures } = self.signed.as_mut()?;
+        if id.origin() == self.local_peer && !signatures.contains_key(id) {
+            signatures.insert(
+                Arc::clone(id),
+                members.sign(Subject::Name, &signed_bytes(id, state)),
+            );
+        }
+        signatures.get(id).copied()
+    }
+
+    /// Sets what each host may name, and marks the answers that this changes.
+    pub fn set_authority(&mut self, authority: Authority) {
+        let changed = match &self.authority {
+            Some(earlier) => authority.changed_since(earlier),
+            None => {
+                let retained = self.retained.keys().map(|id| id.origin());
+                BTreeSet::from_iter(self.by_origin.keys().copied().chain(retained))
+            }
+        };
+        self.authority = Some(authority);
+        let current = changed
+            .iter()
+            .filter_map(|origin| self.by_origin.get(origin))
+            .flatten();
+        let retained = self.retained.keys().filter(|id| changed.contains(&id.origin()));
+        for id in Vec::from_iter(current.chain(retained).cloned()) {
+            self.mark_answer_changed(&id);
+        }
+    }
+
+    /// Returns what each host may name; `None` if every host may name anything.
+    #[must_use]
+    pub fn authority(&self) -> Option<&Authority> {
+        self.authority.as_ref()
+    }
+
+    /// Returns whether an entry is answered. This host trusts its own.
+    pub(super) fn counts(&self, id: &Id) -> bool {
+        id.origin() == self.local_peer || self.refusal(id).is_none()
+    }
+
+    /// Returns whether an entry may also lead to a further address, which its own implies.
+    #[must_use]
+    pub fn may_lead_to(&self, id: &Id, address: IpAddr) -> bool {
+        let is_allowed = |authority: &Authority| authority.check_address(id.origin(), address).is_ok();
+        id.origin() == self.local_peer || self.authority.as_ref().is_none_or(is_allowed)
+    }
+
+    fn refusal(&self, id: &Id) -> Option<Refusal> {
+        if is_internal(id) {
+            return None;
+        }
+        self.authority.as_ref()?.check(id, &self.domain).err()
+    }
+
+    /// Returns the names of this host that other hosts do not answer, with the reasons.
+    pub fn refused(&self) -> impl Iterator<Item = (&Id, Refusal)> {
+        self.own().filter_map(|id| Some((&**id, self.refusal(id)?)))
+    }
+}

@@ -1,0 +1,36 @@
+//! Limits questions and answers to the projects of a host's scope (control.md 9.1).
+
+use std::collections::BTreeMap;
+
+use weave_api_types::Report;
+
+use crate::messages::{End, Host, Kind};
+
+/// Projects to which a host is limited.
+#[derive(Clone, Copy)]
+pub(crate) struct Scope<'a>(&'a [String]);
+
+impl<'a> Scope<'a> {
+    /// Returns the scopes of the hosts that have one, by peer name.
+    pub(crate) fn all(report: &'a Report) -> BTreeMap<&'a str, Self> {
+        let hosts = report.cluster.iter().flat_map(|cluster| &cluster.hosts);
+        let limited = hosts.filter(|host| !host.role.is_excluded() && !host.projects.is_empty());
+        limited
+            .map(|host| (host.name.as_str(), Self(&host.projects)))
+            .collect()
+    }
+
+    pub(crate) fn has(self, namespace: &str) -> bool {
+        self.0
+            .iter()
+            .any(|project| project.eq_ignore_ascii_case(namespace))
+    }
+
+    /// Takes the containers and flows of other projects out of a host's description.
+    pub(crate) fn restrict(self, host: &mut Host) {
+        let is_inside = |end: &End| end.kind == Kind::Container && self.has(&end.namespace);
+        host.containers.retain(|container| is_inside(&container.end));
+        host.aggregates
+            .retain(|flow| is_inside(&flow.from) || is_inside(&flow.to));
+    }
+}
