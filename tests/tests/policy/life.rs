@@ -8,7 +8,7 @@ use serde_json::json;
 use socket2::{Domain, Socket, Type};
 use weave_tests::lab::{Host, Options, Plan};
 use weave_tests::policy::{self, App, apply, network_policy, only_between};
-use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::process::{LIMIT, signal, wait_for};
 
 /// Checks that both ends of a connection were reset.
 fn check_reset(ends: [TcpStream; 2]) -> Result<()> {
@@ -297,4 +297,43 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
             ensure!(!log.contains("had lost its interface"), "{log}");
             Ok(())
         });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
+    Plan::mesh(2).test("pol-reuse", |lab| {
+        let ([client, twin, server], first) = (App::launch_trio(lab)?, lab.host(1)?);
+        let bystander = App::attach(lab.host(2)?, "bystander")?;
+        apply(first, &only_between("client", "server", 80))?;
+        let (closed, open) = (server.listen(80)?, bystander.listen(80)?);
+        client.connect(&closed)?;
+
+        let daemon = lab.host(2)?.reported_pid()?.cast_signed();
+        signal(daemon, libc::SIGSTOP);
+        let during_stall = || {
+            first.detach(&client.container, &[])?;
+            let container = first.container("heir")?;
+            first.attach(
+                &container,
+                &["--label=app=stranger", &format!("{}/13", client.ip)],
+            )?;
+            let heir = App {
+                container,
+                ip: client.ip,
+            };
+            heir.cannot_connect(&closed)?;
+            let check = first.weave(&["policy", "check", "heir", "bystander:80"])?;
+            ensure!(check.stdout.contains("quarantine"), "{check}");
+            // A container with the same labels is not affected.
+            twin.connect(&open)?;
+            heir.connect(&twin.listen(80)?)?;
+            Ok(heir)
+        };
+        let heir = during_stall();
+        signal(daemon, libc::SIGCONT);
+        let heir = heir?;
+        heir.container.wait_ping(bystander.ip)?;
+        heir.cannot_connect(&closed)
+    });
 }
