@@ -12,12 +12,13 @@ use std::time::Duration;
 use rand::RngExt;
 use weave_ipam::allocator::Allocator;
 use weave_ipam::mode::InitMode;
+use weave_membership::nodes::{self, NodeIdentity};
 use weave_membership::passwords::{Passwords, Proofs};
 use weave_membership::roster::{Applicant, Fingerprint, Hex, PublicKey};
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake, Mesh};
 use weave_mesh::crypto::{Password, SessionKey};
-use weave_mesh::handshake::Features;
+use weave_mesh::handshake::{Dialect, Features};
 use weave_mesh::message::Message;
 use weave_names::zone::SharedZone;
 use weave_node::{
@@ -77,6 +78,8 @@ pub struct Daemon {
     pub default_subnet: Cidr,
     /// Age at which the next process renews keys.
     pub rekey_after: Duration,
+    /// Whether the next process runs on a Kubernetes node.
+    pub is_node: bool,
     /// State of the latest process; `None` before the first launch.
     memory: Option<Memory>,
     disk: Disk,
@@ -135,6 +138,16 @@ impl Daemon {
         &self.memory().zone
     }
 
+    /// Returns what a Kubernetes node publishes on its Node object.
+    #[must_use]
+    pub fn node_identity(&self) -> NodeIdentity {
+        let config = self.handshake_config();
+        NodeIdentity {
+            name: config.features.name,
+            key: config.node_key.as_ref().expect("the host is a node").public(),
+        }
+    }
+
     /// Returns whether the process takes requests, which it does until it is told to stop.
     pub(crate) fn is_serving(&self) -> bool {
         !self.memory().is_stopping
@@ -176,7 +189,7 @@ impl Process for Daemon {
         self.handshake_config().features.clone()
     }
 
-    fn on_connected(world: &mut World<Self>, node: usize, mesh: CompletedHandshake) {
+    fn on_connected(world: &mut World<Self>, node: usize, mut mesh: CompletedHandshake) {
         let passwords = world.nodes[node].handshake_config().passwords.as_ref();
         let other = (0..world.nodes.len()).find(|other| name(*other) == mesh.features.name);
         let credentials = |node: usize| world.nodes[node].handshake_config().credentials.as_deref();
@@ -191,6 +204,15 @@ impl Process for Daemon {
         } else {
             session.as_ref().zip(passwords)
         };
+        let node_key = other.and_then(|other| world.nodes[other].handshake_config().node_key.as_ref());
+        if let Some(((session, passwords), key)) = proofs.zip(node_key)
+            && mesh.features.dialect() == Dialect::Weave
+        {
+            let theirs = Proofs::new(session, !mesh.outbound, &passwords.current);
+            mesh.features
+                .extra
+                .insert(nodes::FEATURE.to_owned(), theirs.prove_key(key));
+        }
         let key_holder = if uses_keys { remote } else { None };
         let local = if mesh.is_over_udp {
             Ipv4Addr::UNSPECIFIED.into()
@@ -249,6 +271,7 @@ impl World<Daemon> {
                 default_subnet: launch(node).range,
                 launch: launch(node),
                 rekey_after: Duration::from_secs(3600),
+                is_node: false,
                 memory: None,
                 disk: Disk::default(),
                 data_path: DataPath::default(),
@@ -306,11 +329,12 @@ impl World<Daemon> {
             },
             host_key: match credentials {
                 Some(credentials) => HostKey::Saved(credentials),
-                None if sealed => {
+                None if sealed && !host.is_node => {
                     HostKey::Spare(Hex::hash_of(format!("{node} {:?}", self.now).as_bytes()).into())
                 }
                 None => HostKey::None,
             },
+            node_key: host.is_node.then(|| Hex::hash_of(&seed.to_be_bytes()).into()),
             passwords: launch.has_password.then(|| Passwords {
                 current: Password::new(b"secret".into()),
                 previous: None,

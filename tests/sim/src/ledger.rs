@@ -46,6 +46,8 @@ pub enum ClientRequest {
     Admit(String, u32),
     /// Prepare this address for the bridge. It may be refused.
     Expose(Address),
+    /// Admit only these peers of a Kubernetes cluster.
+    Nodes(weave_node::NodeList),
     /// Execute this command about host keys, given as JSON. It may be refused.
     Trust(String),
     /// Ask for confirmations of the revocation of this key.

@@ -10,6 +10,7 @@ mod sim_ephemeral;
 mod sim_forged;
 mod sim_gossip;
 mod sim_hostile;
+mod sim_kubernetes;
 mod sim_members;
 mod sim_mesh;
 mod sim_multicast;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
@@ -9,6 +10,7 @@ use weave_tests::kubernetes::{Cluster, disk, eventually, pod_spec};
 use weave_tests::lab::{Host, netns};
 use weave_tests::process;
 
+use super::rollouts::{set_password, wait_password_on};
 use super::{ipam, ping, step, with_cluster};
 
 #[test]
@@ -71,6 +73,40 @@ fn addresses_of_removed_nodes_are_given_out_again() {
                 "an address is used twice"
             );
             ping(&a, &b).and_then(|()| ping(&b, &c))
+        })
+    });
+}
+
+#[test]
+#[ignore = "needs root, Kubernetes"]
+fn a_deleted_node_is_cut_off_although_it_knows_the_password() {
+    with_cluster("deleted", 2, |cluster| {
+        let (h1, h2) = (cluster.lab().host(1)?, cluster.lab().host(2)?);
+        step("install weave", || cluster.install_weave())?;
+        let [stays, leaves] = cluster.run_pods([pod_spec("stays", "h1"), pod_spec("leaves", "h2")])?;
+        ping(&leaves, &stays)?;
+        step("delete a node that no longer hears the API server", || {
+            h2.sh("iptables -w -t raw -I OUTPUT -p tcp --dport 6443 -j DROP")?;
+            h2.sh("iptables -w -t raw -I PREROUTING -p tcp --sport 6443 -j DROP")?;
+            cluster.kubectl("delete node/h2")?;
+            let deleted = Instant::now();
+            eventually("the end of its membership", || {
+                let peers = h1.report()?.router.peers;
+                ensure!(peers.len() == 1, "{peers:?}");
+                Ok(())
+            })?;
+            ensure!(deleted.elapsed() < Duration::from_secs(10));
+            Ok(())
+        })?;
+        step("it dials again with the right password", || {
+            h2.weave(&["connect", &h1.address().to_string()])?;
+            let pings = netns::run_in(&leaves.netns, &["ping", "-c3", "-W1", &stays.ip.to_string()])?;
+            ensure!(pings.ok().is_err() && h1.report()?.router.peers.len() == 1);
+            Ok(())
+        })?;
+        step("change the password", || {
+            set_password(cluster, "unknown to the deleted node")?;
+            wait_password_on(h1, "unknown to the deleted node")
         })
     });
 }

@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weave_tests::kubernetes::{Cluster, eventually, pod_spec};
+use weave_tests::lab::Host;
 use weave_tests::process::{self, LIMIT};
 
 use super::traffic::without_loss;
@@ -12,24 +13,30 @@ fn weave(cluster: &Cluster, line: &str) -> Result<String> {
     cluster.kubectl(&format!("--namespace=kube-system {line}"))
 }
 
-fn set_password(cluster: &Cluster, password: &str) -> Result<()> {
+pub(super) fn set_password(cluster: &Cluster, password: &str) -> Result<()> {
     let mut patch = cluster.client("kubectl")?;
     patch.args(["--namespace=kube-system", "patch", "secret", "weave-net", "-p"]);
     patch.arg(format!("stringData: {{password: '{password}'}}"));
     process::run(&mut patch, LIMIT)?.ok().map(drop)
 }
 
+/// Waits until a node uses only this password.
+pub(super) fn wait_password_on(host: &Host, password: &str) -> Result<()> {
+    let changed = eventually(&format!("the password on {}", host.name()), || {
+        let saved = std::fs::read_to_string(
+            weave_tests::kubernetes::disk(host).join("disk/var/lib/weave/weave-password"),
+        )?;
+        let router = host.report()?.router;
+        ensure!(saved.trim() == password && router.encryption && router.password_change.is_none());
+        Ok(())
+    });
+    changed.map(drop)
+}
+
 /// Waits until all nodes use only this password, and are connected.
 fn wait_password(cluster: &Cluster, password: &str) -> Result<()> {
     for host in cluster.lab().hosts() {
-        eventually(&format!("the password on {}", host.name()), || {
-            let saved = std::fs::read_to_string(
-                weave_tests::kubernetes::disk(host).join("disk/var/lib/weave/weave-password"),
-            )?;
-            let router = host.report()?.router;
-            ensure!(saved.trim() == password && router.encryption && router.password_change.is_none());
-            Ok(())
-        })?;
+        wait_password_on(host, password)?;
     }
     cluster.wait_network()
 }

@@ -101,6 +101,7 @@ impl World<Daemon> {
             ClientRequest::Expose(addr) => {
                 Request::Policy(PolicyRequest::TakeForHost(vec![Ipv4Addr::from(addr).into()]))
             }
+            ClientRequest::Nodes(list) => Request::SetNodes(list),
             ClientRequest::Report => Request::Report(Detail::All),
             ClientRequest::Admit(name, ifindex) => {
                 let workload = Workload {
@@ -164,6 +165,7 @@ impl World<Daemon> {
             (
                 ClientRequest::Depart
                 | ClientRequest::Expose(_)
+                | ClientRequest::Nodes(_)
                 | ClientRequest::Leave
                 | ClientRequest::Remove(_)
                 | ClientRequest::Connect(_),

@@ -24,6 +24,7 @@
 pub mod fuzzing;
 pub mod lease;
 pub mod members;
+pub mod nodes;
 pub mod passwords;
 pub mod roster;
 pub mod tls;

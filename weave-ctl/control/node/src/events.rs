@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_membership::passwords::{Passwords, Proofs};
-use weave_membership::roster::{Applicant, Credentials, Fingerprint, PublicKey, Refusal};
+use weave_membership::roster::{Applicant, Credentials, Fingerprint, PublicKey, Refusal, SecretKey};
 use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake};
 use weave_mesh::crypto::SessionKey;
@@ -217,4 +217,6 @@ pub struct HandshakeConfig {
     pub passwords: Option<Passwords>,
     /// Key of this host, and the roster.
     pub credentials: Option<Arc<Credentials>>,
+    /// Key of a Kubernetes node, which it proves in its features.
+    pub node_key: Option<SecretKey>,
 }

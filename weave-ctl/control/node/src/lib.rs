@@ -38,6 +38,7 @@ pub use report::{Detail, NodeReport, ReportedPath};
 pub use request::{Reply, Request, RequestError, RequestId, Targets};
 pub use saving::{InvalidValue, KNOWN_PEERS_KEY, Save, SaveFailure, Saved, UDP_ADDRESSES_KEY, Updates};
 pub use trust::{HostKey, TrustRequest};
+pub use weave_membership::nodes::{NodeIdentity, NodeList};
 
 /// Returns whether the text is a full container ID of Docker: 64 hexadecimal digits.
 #[must_use]

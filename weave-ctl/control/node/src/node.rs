@@ -14,6 +14,7 @@ mod commit;
 mod connections;
 mod handshake_config;
 pub(crate) mod indirect;
+mod kubernetes;
 mod leases;
 mod members;
 mod networks;
@@ -28,7 +29,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use weave_ipam::allocator::{self, Allocator, Changes, Persisted};
 use weave_ipam::mode::InitMode;
 use weave_membership::passwords::Passwords;
-use weave_membership::roster::Applicant;
+use weave_membership::roster::{Applicant, SecretKey};
 use weave_mesh::candidates::AddressSettings;
 use weave_mesh::core::{self as mesh, Mesh};
 use weave_mesh::message::Message;
@@ -88,6 +89,8 @@ pub struct Config {
     /// Accepted passwords, if any.
     pub passwords: Option<Passwords>,
     pub host_key: HostKey,
+    /// New key, which a Kubernetes node takes unless it has saved one; `None` on other hosts.
+    pub node_key: Option<SecretKey>,
     /// Address allocation; `None` if disabled.
     pub addresses: Option<AddressConfig>,
     /// Range of the containers' IPv6 addresses; `None` for IPv4 only.
@@ -141,6 +144,8 @@ pub struct Node {
     links: Links,
     keyring: Keyring,
     effects: members::Effects,
+    /// `None` outside Kubernetes.
+    nodes: Option<kubernetes::Nodes>,
     /// Content of the last [`Output::AllowedAddresses`].
     allowed: Option<Option<Arc<AllowedAddresses>>>,
     /// Whether the ring, the roster or the named networks have changed since then.
@@ -242,7 +247,10 @@ impl Node {
         let names = saved.prefixed(names::PREFIX)?;
         gossip.names(time, |table, out| table.restore(out, names));
         let targets = TargetChange::Connect(std::mem::take(&mut config.targets));
+        let has_password = config.passwords.is_some();
+        let restore_nodes = |spare| kubernetes::Nodes::restore(&saved, name, spare, has_password);
         let mut node = Self {
+            nodes: config.node_key.take().map(restore_nodes).transpose()?,
             stage: Stage::Starting {
                 connect_until: time.now + MAX_CONNECT_TIME,
                 knows_attached: config.addresses.is_none(),
@@ -274,6 +282,7 @@ impl Node {
             save_peers_at: time.now,
         };
         node.update_path_credentials();
+        node.exclude_deleted_nodes(time);
         node.output_networks();
         node.update_claim();
         node.announce_own_ranges();

@@ -12,6 +12,7 @@ use weave_api_types::v1::{self, ErrorCode};
 use weave_ipam::adopt::Adopted;
 pub use weave_ipam::operations::RequestId;
 use weave_ipam::operations::{ClaimOptions, IpamError};
+use weave_membership::nodes::{NodeIdentity, NodeList};
 use weave_mesh::crypto::Password;
 use weave_mesh::targets::ResolvedPeer;
 use weave_names::entry::{Id, Scope, State};
@@ -96,6 +97,8 @@ pub enum Request {
     FinishPassword {
         force: bool,
     },
+    /// Replaces the peers of a Kubernetes cluster, and returns what this node has to publish: [`Reply::NodeIdentity`].
+    SetNodes(NodeList),
     /// Command about host keys.
     Trust(TrustRequest),
     /// Asks the hosts that have not confirmed the revocation of this key yet, and lists them.
@@ -133,7 +136,12 @@ impl Request {
     pub(crate) fn waits_for_start(&self) -> bool {
         match self {
             Self::Policy(request) => request.waits_for_start(),
-            Self::Connect(_) | Self::Forget(_) | Self::Flush | Self::RetryDisk | Self::Report(_) => false,
+            Self::Connect(_)
+            | Self::Forget(_)
+            | Self::SetNodes(_)
+            | Self::Flush
+            | Self::RetryDisk
+            | Self::Report(_) => false,
             _ => true,
         }
     }
@@ -259,6 +267,7 @@ replies! {
     AppliedRevocation(AppliedRevocation),
     /// Nicknames of the hosts that have not confirmed a revocation; `None` if it is not in force.
     Unconfirmed(Option<Vec<String>>),
+    NodeIdentity(NodeIdentity),
     Locked(Locked),
     Recovered(Recovered),
     Names(Vec<(Id, State)>),

@@ -38,6 +38,7 @@ pub fn config() -> Config {
         targets: weave_node::Targets::default(),
         passwords: None,
         host_key: Default::default(),
+        node_key: None,
         addresses: Some(AddressConfig {
             range,
             default_subnet: range,

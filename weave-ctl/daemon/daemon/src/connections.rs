@@ -384,6 +384,7 @@ impl Shared {
                 &ours,
                 (password, None),
                 credentials,
+                handshake_config.node_key.as_ref(),
                 weave_transport::Direction::Outbound,
             )
             .await
@@ -407,6 +408,7 @@ impl Shared {
             &ours.features,
             passwords,
             credentials,
+            ours.node_key.as_ref(),
             weave_transport::Direction::Inbound,
         )
         .await
@@ -599,6 +601,7 @@ mod tests {
                 features: features(1),
                 passwords,
                 credentials: None,
+                node_key: None,
             },
             trusted,
             None,

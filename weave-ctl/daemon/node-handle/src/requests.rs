@@ -518,6 +518,17 @@ impl NodeHandle {
         self.ask(Request::Policy(PolicyRequest::View)).await
     }
 
+    /// Replaces the peers of a Kubernetes cluster. Returns what this node has to publish.
+    ///
+    /// # Errors
+    /// If the daemon is stopping, or does not run on a Kubernetes node.
+    pub async fn set_nodes(
+        &self,
+        list: weave_node::NodeList,
+    ) -> Result<weave_node::NodeIdentity, RequestError> {
+        self.ask(Request::SetNodes(list)).await
+    }
+
     /// Returns whether Kubernetes has listed its objects since the start.
     ///
     /// # Errors

@@ -27,8 +27,9 @@ use super::budget::MessageMemory;
 use super::byte_stream::{ByteStream, Parts};
 use super::tls::{self, Remote};
 use super::{Reader, TransportError, Writer, socket};
+use weave_membership::nodes;
 use weave_membership::passwords::Proofs;
-use weave_membership::roster::{Applicant, Credentials, Fingerprint, PublicKey, Refusal};
+use weave_membership::roster::{Applicant, Credentials, Fingerprint, PublicKey, Refusal, SecretKey};
 use weave_mesh::crypto::{KeyPair, LowOrderKey, PUBLIC_KEY, Password, SessionKey, TcpCipher};
 use weave_mesh::handshake::{
     CLASSIC, FLAG_ENCRYPTED, FLAG_PLAIN, Features, FeaturesError, FlagError, HEADER, HeaderError, KEYS,
@@ -233,7 +234,7 @@ pub async fn perform_handshake(
 }
 
 /// Like [`perform_handshake`], for a host that may have a key, and with it version 3 of the protocol (wire.md 13.3).
-/// `passwords`: the one to use, and a previous one that a dialling peer may use instead.
+/// `passwords`: the one to use, and a previous one that a dialling peer may use instead. `node_key`: that of a Kubernetes node.
 ///
 /// # Errors
 /// As [`perform_handshake`], and if either end refuses the other's key.
@@ -242,10 +243,12 @@ pub async fn negotiate(
     ours: &Features,
     (password, previous): (Option<&Password>, Option<&Password>),
     credentials: Option<&Credentials>,
+    node_key: Option<&SecretKey>,
     direction: Direction,
 ) -> Result<(Connected, Accepted), HandshakeFailure> {
     let parameters = HandshakeParameters {
         previous,
+        node_key,
         ..HandshakeParameters::new(ours, password, direction)
     };
     let min = match credentials {
@@ -278,6 +281,8 @@ pub(crate) struct HandshakeParameters<'a> {
     pub(crate) secret: Option<(KeyPair, &'a Password)>,
     /// Previous password, which the dialling peer may still use.
     pub(crate) previous: Option<&'a Password>,
+    /// Key of a Kubernetes node, which its features prove.
+    pub(crate) node_key: Option<&'a SecretKey>,
     pub(crate) direction: Direction,
     pub(crate) header_timeout: Duration,
     pub(crate) read_timeout: Duration,
@@ -290,6 +295,7 @@ impl<'a> HandshakeParameters<'a> {
             ours,
             secret: password.map(|password| (private(), password)),
             previous: None,
+            node_key: None,
             direction,
             header_timeout: HEADER_TIMEOUT,
             read_timeout: READ_TIMEOUT,
@@ -411,6 +417,11 @@ impl<'a> HandshakeParameters<'a> {
     /// Exchanges the first messages, which also reveal whether the passwords are equal.
     async fn exchange_features(&self, link: &mut Connected) -> Result<Features, HandshakeFailure> {
         let remote = link.remote;
+        let mut ours = self.ours.clone();
+        if let Some((proofs, key)) = link.proofs.as_ref().zip(self.node_key) {
+            ours.extra
+                .insert(nodes::FEATURE.to_owned(), proofs.prove_key(key));
+        }
         let Connected { reader, writer, .. } = link;
         let differs = |error: TransportError| {
             let theirs = match &error {
@@ -428,7 +439,7 @@ impl<'a> HandshakeParameters<'a> {
         // Every encrypted message lets its receiver test passwords offline, so the listener sends none before the
         // remote has proved that it knows the password. The dialling peer does not wait, in Weave Net neither.
         let waits = self.secret.is_some() && !self.is_outbound();
-        let ours = self.ours.encode();
+        let ours = ours.encode();
         if !waits {
             writer.send(&ours).await.map_err(differs)?;
         }

@@ -148,6 +148,7 @@ async fn both_passwords_are_accepted_during_a_change() {
                 &ours,
                 (Some(&passwords.current), passwords.previous.as_ref()),
                 None,
+                None,
                 Direction::Inbound
             ),
             perform_handshake(b, &theirs, Some(dialler), Direction::Outbound)
@@ -294,6 +295,7 @@ async fn captured_connections_of_weave_net_decrypt() {
                 ours: &ours,
                 secret: Some((key_pair(&secret), &password)),
                 previous: None,
+                node_key: None,
                 direction: if secret.outbound {
                     Direction::Outbound
                 } else {
@@ -470,7 +472,8 @@ async fn both_ends_of_tls_get_the_same_new_key() {
     let mut keys = Vec::new();
     for _ in 0..2 {
         let (a, b) = pair().await;
-        let end = |stream, direction| negotiate(stream, &features, (None, None), Some(&ours), direction);
+        let end =
+            |stream, direction| negotiate(stream, &features, (None, None), Some(&ours), None, direction);
         let ((mut a, _), (mut b, _)) =
             tokio::try_join!(end(a, Direction::Inbound), end(b, Direction::Outbound)).unwrap();
         assert!(a.session.is_some() && a.session == b.session && !keys.contains(&a.session));
@@ -514,7 +517,7 @@ async fn a_stranger_inside_tls_is_told_only_that_it_is_refused() {
         assert!(link.reader.frame(1000).await.is_err());
     };
     let (refused, ()) = tokio::join!(
-        negotiate(a, &features, (None, None), Some(&ours), Direction::Inbound),
+        negotiate(a, &features, (None, None), Some(&ours), None, Direction::Inbound),
         stranger
     );
     assert!(matches!(refused, Err(HandshakeFailure::Unwelcome(..))));

@@ -224,6 +224,7 @@ async fn silent_remotes_time_out() {
         ours: &ours,
         secret: None,
         previous: None,
+        node_key: None,
         direction: Direction::Inbound,
         header_timeout,
         read_timeout,

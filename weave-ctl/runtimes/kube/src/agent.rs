@@ -1,17 +1,19 @@
-//! Kubernetes agent, which keeps the peers in sync with the nodes: it connects to the nodes, adds this peer to the
-//! cluster's peer list, reports the node's network as available, and takes over the addresses of deleted nodes
-//! (control.md 5.6).
+//! Kubernetes agent, which keeps the peers in sync with the nodes: it admits and connects to the nodes, publishes this
+//! peer's key, adds it to the cluster's peer list, reports the node's network as available, and takes over the addresses
+//! of deleted nodes (control.md 5.6).
 //!
 //! The agent *waits for the API server* until it has the peer list and its own node, then *waits for the ring*, and
 //! is a *member* from then on. Only a member whose node exists writes the peer list. It reclaims a peer's addresses
 //! only while it reaches a majority of the members, and after it has saved a lock on that peer in the list.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::StreamExt as _;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use weave_node::Detail;
+use weave_node::{Detail, NodeIdentity};
 use weave_node_handle::{Existing, NodeHandle, Removal};
 use weave_policy::kubernetes::Change;
 
@@ -39,7 +41,49 @@ pub async fn run(
     port: u16,
     host_ready: impl Future<Output = String>,
 ) -> RingIsLost {
-    let mut node_changes = api.watch(Resource::at(NODES));
+    let (sender, view) = watch::channel(View::default());
+    tokio::select! {
+        never = follow_nodes(&api, settings, &daemon, sender) => match never {},
+        lost = keep_in_sync(api.clone(), settings, (daemon.clone(), port), view, host_ready) => lost,
+    }
+}
+
+/// Latest state of the nodes.
+#[derive(Clone, Default)]
+struct View {
+    nodes: Nodes,
+    /// Identity that this node has to publish.
+    own: Option<NodeIdentity>,
+}
+
+/// Tells the daemon which peers are nodes. It waits for no request to the API server, so that a deletion takes effect at once.
+async fn follow_nodes(
+    api: &Api,
+    settings: &Settings,
+    daemon: &NodeHandle,
+    view: watch::Sender<View>,
+) -> Infallible {
+    let mut changes = api.watch(Resource::at(NODES));
+    while let Some(change) = changes.next().await {
+        view.send_if_modified(|view| {
+            view.nodes.apply(change);
+            false
+        });
+        let members = view.borrow().nodes.members(&settings.external_peers);
+        // This fails only if the daemon stops.
+        let own = daemon.set_nodes(members).await.ok();
+        view.send_modify(|view| view.own = own);
+    }
+    std::future::pending().await
+}
+
+async fn keep_in_sync(
+    api: Api,
+    settings: &Settings,
+    (daemon, port): (NodeHandle, u16),
+    mut view: watch::Receiver<View>,
+    host_ready: impl Future<Output = String>,
+) -> RingIsLost {
     let mut list_changes = api.watch(Resource {
         fields: format!("metadata.name={CONFIG_MAP}"),
         ..Resource::at(&api.config_maps())
@@ -60,7 +104,7 @@ pub async fn run(
     let mut due = None;
     loop {
         tokio::select! {
-            Some(change) = node_changes.next() => agent.nodes.apply(change),
+            Ok(()) = view.changed() => {}
             Some(change) = list_changes.next() => {
                 list = Some(PeerList::new(match change {
                     Change::ReplaceAll(mut objects) => objects.pop(),
@@ -70,7 +114,9 @@ pub async fn run(
             }
             bridge = &mut host_ready, if agent.bridge.is_none() => agent.bridge = Some(bridge),
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                let progress = agent.step(list.clone()).await.unwrap_or_else(|error| {
+                let View { nodes, own } = view.borrow().clone();
+                agent.nodes = nodes;
+                let progress = agent.step(own, list.clone()).await.unwrap_or_else(|error| {
                     if status(&error) != Some(CONFLICT) {
                         tracing::warn!(
                             error = %cause(&error),
@@ -115,14 +161,20 @@ struct Agent<'a> {
 }
 
 impl Agent<'_> {
-    /// Does the work that the current state needs. `list` is `None` until it has been received.
-    async fn step(&mut self, list: Option<PeerList>) -> Result<Progress> {
+    /// Does the work that the current state needs. `own` and `list` are `None` until they have been received.
+    async fn step(&mut self, own: Option<NodeIdentity>, list: Option<PeerList>) -> Result<Progress> {
         let node = &self.settings.node;
-        let Some(mut list) = list else {
+        let Some((identity, mut list)) = own.zip(list) else {
             return Ok(Progress::Done);
         };
         // A deleted node must not change the peer list.
         if !self.nodes.contains(node) {
+            return Ok(Progress::Done);
+        }
+        if self.nodes.identity(node) != Some(identity) {
+            self.api.set_identity(node, identity).await?;
+            // The other nodes have refused this one so far, so it dials them again when the watches report the change.
+            self.targets = None;
             return Ok(Progress::Done);
         }
         let targets = self.nodes.peers_of(node);

@@ -9,8 +9,10 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::Request;
 use serde_json::{Value, json};
+use weave_node::NodeIdentity;
 use weave_policy::kubernetes::BRIDGE_ANNOTATION;
 
+use crate::nodes::{IDENTITY_ANNOTATION, WEAVE_IS_UP};
 use crate::peer_list::{CONFIG_MAP, PeerList};
 
 /// Time limit for one request.
@@ -165,12 +167,22 @@ impl Api {
     /// of its bridge.
     pub(crate) async fn set_network_available(&self, node: &str, bridge: &str) -> Result<()> {
         let now = Time(Timestamp::now());
-        let patch = Patch::Strategic(
-            json!({"metadata": {"annotations": {BRIDGE_ANNOTATION: bridge}}, "status": {"conditions": [{
-                "type": "NetworkUnavailable", "status": "False", "reason": "WeaveIsUp", "message": "Weave pod has set this",
-                "lastHeartbeatTime": now, "lastTransitionTime": now,
-            }]}}),
-        );
+        let patch = json!({"metadata": {"annotations": {BRIDGE_ANNOTATION: bridge}}, "status": {"conditions": [{
+            "type": "NetworkUnavailable", "status": "False", "reason": WEAVE_IS_UP, "message": "Weave pod has set this",
+            "lastHeartbeatTime": now, "lastTransitionTime": now,
+        }]}});
+        self.patch_node(node, patch).await
+    }
+
+    /// Publishes the peer name and the key of a node, without which the others refuse it.
+    pub(crate) async fn set_identity(&self, node: &str, identity: NodeIdentity) -> Result<()> {
+        let patch = json!({"metadata": {"annotations": {IDENTITY_ANNOTATION: identity.to_string()}}});
+        self.patch_node(node, patch).await
+    }
+
+    /// Changes the status or the annotations of a node.
+    async fn patch_node(&self, node: &str, patch: Value) -> Result<()> {
+        let patch = Patch::Strategic(patch);
         let request =
             Request::new(NODES).patch_subresource("status", node, &PatchParams::default(), &patch)?;
         with_timeout(self.0.request(request)).await.map(drop)

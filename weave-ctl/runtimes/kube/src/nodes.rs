@@ -4,20 +4,30 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde_json::Value;
+use weave_node::{NodeIdentity, NodeList};
 use weave_policy::kubernetes::{BRIDGE_ANNOTATION, Change};
+use weave_types::address::IpNetwork;
 
 use crate::api::metadata;
 
+/// Annotation in which each node publishes its peer name and its key.
+pub(crate) const IDENTITY_ANNOTATION: &str = "weave.works/identity";
+/// Reason with which weave and Weave Net report the network of a node as available.
+pub(crate) const WEAVE_IS_UP: &str = "WeaveIsUp";
+
 /// Nodes by name.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Nodes(BTreeMap<String, Node>);
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Node {
     /// Address of the node's daemon; `None` if the node has no address yet, or cannot run weave.
     address: Option<IpAddr>,
     /// Addresses of its bridge as it has recorded them; `None` unless the condition `NetworkUnavailable` is false.
     network: Option<String>,
+    identity: Option<NodeIdentity>,
+    /// All its addresses if it runs Weave Net, which publishes no identity.
+    keyless: Vec<IpAddr>,
 }
 
 impl Nodes {
@@ -41,6 +51,20 @@ impl Nodes {
         self.0.get(name)?.network.as_deref()
     }
 
+    pub(crate) fn identity(&self, name: &str) -> Option<NodeIdentity> {
+        self.0.get(name)?.identity
+    }
+
+    /// Returns the peers of the cluster, with the `external` ones that are not nodes.
+    pub(crate) fn members(&self, external: &[IpNetwork]) -> NodeList {
+        let keyless = self.0.values().flat_map(|node| &node.keyless);
+        let keyless = keyless.map(|address| IpNetwork::from(*address));
+        NodeList {
+            identities: self.0.values().filter_map(|node| node.identity).collect(),
+            keyless: keyless.chain(external.iter().copied()).collect(),
+        }
+    }
+
     /// Returns the addresses of all nodes, except the address of the node `own`. Addresses are compared instead of
     /// names, because the Node object of a deleted machine may still have the same address.
     pub(crate) fn peers_of(&self, own: &str) -> Vec<String> {
@@ -56,15 +80,23 @@ fn parse(object: &Value) -> (String, Node) {
         let all = object["status"][list].as_array().into_iter().flatten();
         all.filter(move |item| item["type"] == kind)
     };
+    let addresses =
+        |kind| items("addresses", kind).filter_map(|item| item["address"].as_str()?.parse::<IpAddr>().ok());
     // IPv4 is preferred, because Weave Net peers do not support IPv6.
-    let address = |kind| {
-        let all = items("addresses", kind).filter_map(|item| item["address"].as_str()?.parse().ok());
-        all.min_by_key(IpAddr::is_ipv6)
-    };
+    let address = |kind| addresses(kind).min_by_key(IpAddr::is_ipv6);
     let is_windows = object["metadata"]["labels"]["kubernetes.io/os"] == "windows";
     let is_available = items("conditions", "NetworkUnavailable").any(|item| item["status"] == "False");
     let bridge = object["metadata"]["annotations"][BRIDGE_ANNOTATION].as_str();
+    let identity = object["metadata"]["annotations"][IDENTITY_ANNOTATION].as_str();
+    // The address of a node that has never run a peer must be no way in.
+    let has_peer = items("conditions", "NetworkUnavailable").any(|item| item["reason"] == WEAVE_IS_UP);
     let node = Node {
+        identity: identity.and_then(NodeIdentity::parse),
+        keyless: if has_peer && identity.is_none() {
+            addresses("InternalIP").chain(addresses("ExternalIP")).collect()
+        } else {
+            Vec::new()
+        },
         address: if is_windows {
             None
         } else {
@@ -96,6 +128,26 @@ pub(crate) mod tests {
     pub(crate) fn nodes(numbers: &[u8]) -> Nodes {
         let one = |n| node(&format!("n{n}"), &[("InternalIP", &format!("192.0.2.{n}"))]);
         Nodes::new(&numbers.iter().map(one).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn only_nodes_with_weave_net_are_recognised_by_their_address() {
+        let identity = format!("02:00:00:00:00:01 {}", "ab".repeat(32));
+        let mut objects =
+            [1, 2, 3].map(|n| node(&format!("n{n}"), &[("InternalIP", &format!("192.0.2.{n}"))]));
+        for object in &mut objects[..2] {
+            object["status"]["conditions"] = json!([{"type": "NetworkUnavailable", "reason": WEAVE_IS_UP}]);
+        }
+        objects[0]["metadata"]["annotations"] = json!({IDENTITY_ANNOTATION: identity});
+        let members = Nodes::new(&objects).members(&[]);
+        assert!(members.identities.iter().map(ToString::to_string).eq([identity]));
+        assert!(
+            members
+                .keyless
+                .iter()
+                .map(ToString::to_string)
+                .eq(["192.0.2.2/32"])
+        );
     }
 
     #[test]

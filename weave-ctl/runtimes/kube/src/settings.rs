@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
+use weave_types::address::IpNetwork;
 
 /// Directory at which Weave Net's manifest mounts the data directory.
 const WEAVE_NET_DATA_DIR: &str = "/weavedb";
@@ -20,6 +21,8 @@ pub struct Settings {
     pub expose: Vec<String>,
     /// Peers to use instead of the nodes (`KUBE_PEERS`).
     pub(crate) peers: Option<Vec<String>>,
+    /// Addresses of the peers that are not nodes (`WEAVE_EXTERNAL_PEERS`).
+    pub(crate) external_peers: Vec<IpNetwork>,
     /// Method of the first division of the address range (`IPALLOC_INIT`).
     pub(crate) init: Option<String>,
     /// Whether the traffic of pods is encrypted even if the password was not given (`WEAVE_ENCRYPT`).
@@ -36,7 +39,7 @@ impl Settings {
     /// Reads the environment of this process.
     ///
     /// # Errors
-    /// If the name of the node is missing.
+    /// If the name of the node is missing, or an address is invalid.
     pub fn from_env() -> Result<Self> {
         Self::from_lookup(|name| std::env::var(name).ok())
     }
@@ -65,7 +68,16 @@ impl Settings {
             flags.extend(value.map(|value| format!("--{flag}={value}")));
         }
         let directory = |prefix: String| Some(Path::new(&prefix).parent()?.display().to_string());
+        let network = |word: &str| {
+            let parsed = word.parse::<IpNetwork>();
+            parsed.with_context(|| format!("WEAVE_EXTERNAL_PEERS takes addresses and subnets, not '{word}'"))
+        };
+        let external_peers = set("WEAVE_EXTERNAL_PEERS").unwrap_or_default();
         Ok(Self {
+            external_peers: external_peers
+                .split_whitespace()
+                .map(network)
+                .collect::<Result<_>>()?,
             node,
             policies,
             expose: split_args("WEAVE_EXPOSE_IP").unwrap_or_default(),

@@ -37,8 +37,10 @@ impl Node {
         } else {
             Err(ConnectionError::other(REVOKED))
         };
+        let admitted = admitted.and_then(|()| self.admit_node(time, &done).map_err(ConnectionError::other));
         if let Err(error) = admitted {
             self.keyring.remove(done.conn);
+            self.gossip.parts.trust.remove(done.conn);
             self.connection(ConnectionCommand::Close(done.conn));
 
             let failed = match done.dialled {
@@ -74,6 +76,9 @@ impl Node {
     pub(super) fn disconnect(&mut self, conn: ConnId) {
         self.keyring.remove(conn);
         self.gossip.parts.trust.remove(conn);
+        if let Some(nodes) = &mut self.nodes {
+            nodes.remove(conn);
+        }
         if self.links.remove(conn) {
             self.connection(ConnectionCommand::Close(conn));
         }

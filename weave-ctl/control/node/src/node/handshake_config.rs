@@ -40,7 +40,11 @@ impl Node {
     pub(super) fn update_path_credentials(&mut self) {
         let passwords = self.keyring.passwords().cloned();
         let host = self.gossip.parts.trust.credentials().cloned();
-        self.paths.set_credentials(Credentials::new(passwords, host));
+        let mut credentials = Credentials::new(passwords, host);
+        if let Some(nodes) = &self.nodes {
+            credentials = credentials.with_nodes(nodes.key().clone(), nodes.list());
+        }
+        self.paths.set_credentials(credentials);
     }
 
     /// Outputs this host's part of future handshakes.
@@ -79,6 +83,7 @@ impl Node {
             features,
             passwords: self.keyring.passwords().cloned(),
             credentials: self.gossip.parts.trust.credentials().cloned(),
+            node_key: self.nodes.as_ref().map(|nodes| nodes.key().clone()),
         }
     }
 

@@ -175,15 +175,22 @@ impl Node {
             if !targets.is_empty() && (evicted.contains(&name) || expired.contains(&name)) {
                 self.saving.retarget(INTERNAL, TargetChange::Forget(targets));
             }
-            self.paths.evict(name, &known);
-            self.gossip
-                .names(time, |names, out| names.channel().mark_departed(out, name));
+            self.cut_off(time, name);
         }
         if evicted != self.effects.evicted || !expired.is_empty() {
             self.gossip
                 .handle(time, mesh::Input::Exclude(&evicted | &expired));
         }
         self.effects.evicted = evicted;
+    }
+
+    /// Ends the sessions of a former member, and removes its next hops, IPsec states and names.
+    pub(super) fn cut_off(&mut self, time: Time, name: PeerName) {
+        let remembered = self.gossip.mesh.remembered(name);
+        let known = remembered.map(|peer| peer.addresses.clone()).unwrap_or_default();
+        self.paths.evict(name, &known);
+        self.gossip
+            .names(time, |names, out| names.channel().mark_departed(out, name));
     }
 
     /// Proves this host's key on a connection that was made with the password, unless that has been done.

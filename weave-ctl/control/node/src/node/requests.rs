@@ -144,6 +144,11 @@ impl Node {
             Request::RemovePeer { peer, force } => self.remove_peer(time, id, &peer, force),
             Request::Connect(targets) => Ok(self.queue_targets(id, TargetChange::Connect(targets))),
             Request::Forget(peers) => Ok(self.queue_targets(id, TargetChange::Forget(peers))),
+            Request::SetNodes(list) => {
+                let own = self.set_nodes(time, &list);
+                let own = own.ok_or_else(|| RequestError::bad("this host is not a Kubernetes node"))?;
+                Ok(When::Now(own.into()))
+            }
             Request::Trust(request) => {
                 let (trust, around) = self.gossip.trust_with_surroundings(time);
                 let reply = trust.execute(&around, request).map_err(RequestError::bad)?;

@@ -31,6 +31,8 @@ pub(super) enum Failure {
     Invalid,
     #[error("the hosts neither know each other's keys nor share a password")]
     Unauthenticated,
+    #[error("no Node object has the peer's name and key")]
+    NoNode,
 }
 
 /// The two ends of an exchange.
@@ -52,11 +54,14 @@ struct Greeting {
 }
 
 impl Credentials {
-    /// Returns the host key, or else a throw-away key.
+    /// Returns the key of the host or node, or else a throw-away key.
     fn key(&self) -> SecretKey {
-        self.host
+        let own = self
+            .host
             .as_ref()
-            .map_or_else(SecretKey::generate, |host| host.key.clone())
+            .map(|host| &host.key)
+            .or(self.node_key.as_ref());
+        own.cloned().unwrap_or_else(SecretKey::generate)
     }
 
     /// Returns the accepted passwords, the current one first.
@@ -219,6 +224,11 @@ impl Handshake {
         let has_keys = greeting.knows_key && self.knows_key(credentials);
         if password.is_none() && !has_keys {
             return Err(Failure::Unauthenticated);
+        }
+        if let Some(nodes) = &credentials.nodes
+            && !nodes.allows_session(peer, tls::peer_key(&self.tls))
+        {
+            return Err(Failure::NoNode);
         }
         Ok((greeting.parameters, password))
     }

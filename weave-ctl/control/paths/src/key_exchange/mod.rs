@@ -20,8 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use weave_membership::nodes::NodeList;
 use weave_membership::passwords::Passwords;
-use weave_membership::roster::{self, Hex};
+use weave_membership::roster::{self, Hex, SecretKey};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::secrets::{fresh, with_wiped_tls_stack};
 use weave_types::Now;
@@ -44,17 +45,35 @@ pub struct Credentials {
     /// `None` once the roster is locked.
     passwords: Option<Passwords>,
     host: Option<Arc<roster::Credentials>>,
+    /// Key of a Kubernetes node.
+    node_key: Option<SecretKey>,
+    /// Peers of its cluster, once they are known.
+    nodes: Option<Arc<NodeList>>,
 }
 
 impl Credentials {
     /// Creates the credentials of a host from its passwords, and from its key and roster.
     #[must_use]
     pub fn new(passwords: Option<Passwords>, host: Option<Arc<roster::Credentials>>) -> Self {
-        let mut credentials = Self { passwords, host };
+        let mut credentials = Self {
+            passwords,
+            host,
+            ..Self::default()
+        };
         if credentials.has_host_keys() {
             credentials.passwords = None;
         }
         credentials
+    }
+
+    /// Adds the key of a Kubernetes node, and the list that peers must be on besides knowing the password.
+    #[must_use]
+    pub fn with_nodes(self, key: SecretKey, nodes: Option<Arc<NodeList>>) -> Self {
+        Self {
+            node_key: Some(key),
+            nodes,
+            ..self
+        }
     }
 
     /// Returns whether only host keys count: the roster is locked.

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::{ProptestConfig, prop, proptest};
-use weave_membership::roster::{Applicant, Purpose, Roster, SecretKey, Statement};
+use weave_membership::nodes::NodeIdentity;
+use weave_membership::roster::{Applicant, Purpose, Roster, Statement};
 
 use super::*;
 
@@ -219,6 +220,33 @@ fn in_a_locked_cluster_a_session_needs_the_key_of_that_member() {
         &member(0, &[admit(0), admit(1), lock(), revoke]),
         &locked(1)
     ));
+}
+
+#[test]
+fn in_kubernetes_a_session_needs_the_key_on_the_node_object() {
+    let node = |own: usize, listed: &[usize], keyless: &[&str]| {
+        let identity = |host: &usize| NodeIdentity {
+            name: name(*host),
+            key: key(*host).public(),
+        };
+        let nodes = NodeList {
+            identities: listed.iter().map(identity).collect(),
+            keyless: keyless.iter().map(|text| text.parse().unwrap()).collect(),
+        };
+        passwords(&["old"]).with_nodes(key(own), Some(Arc::new(nodes)))
+    };
+    let outside = ["192.0.2.0/24"];
+    assert!(agree(&node(0, &[0, 1], &[]), &node(1, &[0, 1], &[])));
+    assert!(agree(&node(0, &[0], &outside), &passwords(&["old"])));
+    // A deleted node under its own name, and under that of another.
+    for (honest, own) in [(node(0, &[0], &[]), 1), (node(0, &[0, 1], &outside), 2)] {
+        for initiator in [0, 1] {
+            let mut pair = Pair::new([honest.clone(), node(own, &[0], &[])]);
+            pair.start(initiator);
+            pair.run(100);
+            assert_eq!(pair.counts()[0], 0);
+        }
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ use futures_util::FutureExt as _;
 use weave_compat::http::{Control, DnsAddress, HasEnded};
 use weave_config::Mtu;
 use weave_membership::passwords::Passwords;
+use weave_membership::roster::SecretKey;
 use weave_node::{AddressConfig, HostKey};
 use weave_node_handle::NodeHandle;
 use weave_node_handle::peer_names::ParsedPeers;
@@ -62,6 +63,7 @@ pub(super) fn node(
         targets: initial.targets.clone(),
         passwords,
         host_key,
+        node_key: options.kubernetes.is_some().then(SecretKey::generate),
         addresses: options.ipam.as_ref().map(|ipam| AddressConfig {
             range: ipam.range,
             default_subnet: ipam.default_subnet,
