@@ -302,12 +302,16 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
 #[test]
 #[ignore = "needs root"]
 fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
-    Plan::mesh(2).test("pol-reuse", |lab| {
+    Plan::mesh(2).without_keys().test("pol-reuse", |lab| {
         let ([client, twin, server], first) = (App::launch_trio(lab)?, lab.host(1)?);
         let bystander = App::attach(lab.host(2)?, "bystander")?;
         apply(first, &only_between("client", "server", 80))?;
         let (closed, open) = (server.listen(80)?, bystander.listen(80)?);
         client.connect(&closed)?;
+        // Only the fast path forwards without the daemon.
+        lab.hosts()
+            .iter()
+            .try_for_each(|host| host.wait_connections(1, "established fastdp"))?;
 
         let daemon = lab.host(2)?.reported_pid()?.cast_signed();
         signal(daemon, libc::SIGSTOP);
@@ -316,14 +320,19 @@ fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
             let container = first.container("heir")?;
             first.attach(
                 &container,
-                &["--label=app=stranger", &format!("{}/13", client.ip)],
+                &["--label=app=stranger", &format!("{}/12", client.ip)],
             )?;
             let heir = App {
                 container,
                 ip: client.ip,
             };
             heir.cannot_connect(&closed)?;
-            let check = first.weave(&["policy", "check", "heir", "bystander:80"])?;
+            let check = first.weave(&[
+                "policy",
+                "check",
+                &heir.ip.to_string(),
+                &open.local_addr()?.to_string(),
+            ])?;
             ensure!(check.stdout.contains("quarantine"), "{check}");
             // A container with the same labels is not affected.
             twin.connect(&open)?;
