@@ -83,7 +83,7 @@ impl World<Daemon> {
             ClientRequest::NameAddress(name, addr) => Request::AddName {
                 owner: NAME_OWNER.to_owned(),
                 scope: Default::default(),
-                addr: std::net::Ipv4Addr::from(addr).into(),
+                addr: Ipv4Addr::from(addr).into(),
                 name,
                 unless_removed: false,
             },
