@@ -36,7 +36,7 @@ pub(crate) struct PrimeArgs {}
 /// Take over the addresses of peers that will not return
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Run this on one host only, and only for peers that will not return. Peers that are still connected are \
+    after_help = "Run this on one host only, with host keys on an admin, and only for peers that will not return. Peers that are still connected are \
     refused: see 'weave hosts'. The command waits until the cluster has detected that the host is down.\n\nExample:\n  weave rmpeer host3"
 )]
 pub(crate) struct RmpeerArgs {

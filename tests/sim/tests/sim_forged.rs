@@ -209,7 +209,7 @@ fn check(world: &mut MeshWorld<Host>, documents: &[&str]) -> Result<(), String> 
         let host = &world.nodes[node].app;
         let records = &host.policy.records;
         let standing = |host| mesh.peer(host).map_or(Standing::Stranger, |_| Standing::Present);
-        let endpoints = records.credible_endpoints(0, standing, |_| None, |_| true);
+        let endpoints = records.credible_endpoints(0, standing, (|_| None, None), |_| true);
         let live = host.names.entries().filter(|(_, state)| state.is_live());
         let in_force = records
             .documents()

@@ -188,6 +188,8 @@ fn admins_that_revoke_each_other_are_both_out_and_no_revoked_key_returns() {
         cluster.shake(10);
         cluster.world.partition(|_| 0);
         cluster.shake(20);
+        // Only an admin takes the addresses of revoked hosts over.
+        cluster.command(WITNESSES[0], &TrustRequest::Recover(recovery_key()));
         cluster.check_end(&WITNESSES);
     }
 }

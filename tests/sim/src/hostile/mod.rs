@@ -288,14 +288,13 @@ impl Run {
         {
             return Err("the roster is not the admin's".to_owned());
         }
-        match self
-            .honest()
-            .into_iter()
-            .find(|other| daemon.node().mesh().peer(name(*other)).is_none())
-        {
-            Some(lost) => Err(format!("host{lost} is unreachable")),
-            None => Ok(()),
+        for other in self.honest() {
+            let record = daemon.node().mesh().peer(name(other));
+            if record.is_none_or(|record| record.nickname != format!("host{other}")) {
+                return Err(format!("the topology has {record:?} for host{other}"));
+            }
         }
+        Ok(())
     }
 
     fn revoke(&mut self) {

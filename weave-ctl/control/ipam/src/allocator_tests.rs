@@ -537,7 +537,7 @@ fn bad_unicasts_are_ignored() {
     let mut net = Net::new("10.2.0.0/16", 0, &[InitMode::default()]);
     net.allocate(0, "a", "10.2.0.0/16");
     let before = net.allocators[0].ring().clone();
-    for payload in [&[] as &[u8], &[3], &[255, 1, 2], &[0], &[1, 0xff], &[2, 9, 9]] {
+    for payload in [&[] as &[u8], &[4], &[255, 1, 2], &[0], &[1, 0xff], &[2, 9, 9]] {
         assert_eq!(
             net.allocators[0].on_unicast(&mut net.out, peer(1), payload),
             Ok(())

@@ -465,7 +465,7 @@ mod tests {
     #[test]
     fn unknown_kinds() {
         assert_eq!(Unicast::decode(&[]), Err(MessageError::UnknownKind));
-        assert_eq!(Unicast::decode(&[3, 1, 2]), Err(MessageError::UnknownKind));
+        assert_eq!(Unicast::decode(&[4, 1, 2]), Err(MessageError::UnknownKind));
         assert!(Unicast::decode(&[0]).is_err());
     }
 

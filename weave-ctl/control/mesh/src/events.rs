@@ -123,8 +123,8 @@ pub enum Input {
     Established { conn: ConnId },
     /// Message for the remote: data of an overlay (wire.md 7.4), or the proof of a password or of a host key.
     Send { conn: ConnId, message: Message },
-    /// Peers that are kept out of the topology from now on, in place of the earlier ones. Their addresses are forgotten.
-    Exclude(BTreeSet<PeerName>),
+    /// Peers that are no longer members, and are not to be dialled.
+    ForgetAddresses(BTreeSet<PeerName>),
     /// This host has got a key, or the members have changed.
     Keys(std::sync::Arc<dyn crate::signing::Keys>),
     /// Compares all channels with all neighbours now, because records that were refused may be welcome.

@@ -81,8 +81,6 @@ pub(crate) struct Peers {
     totals: Totals,
     short_ids: ShortIds,
     history: BTreeMap<PeerName, History>,
-    /// Peers that get no entry, even if others are connected to them.
-    pub(crate) excluded: BTreeSet<PeerName>,
     /// Host keys, which sign the local record. Once they are locked, only members get an entry, and only with their signature.
     keys: Option<Arc<dyn Keys>>,
     /// Whether a record was refused for its signature since the keys last changed.
@@ -106,7 +104,6 @@ impl Peers {
             table: BTreeMap::from([(own.name, own)]),
             totals,
             short_ids,
-            excluded: BTreeSet::new(),
             keys: None,
             has_refused: false,
         }
@@ -130,11 +127,11 @@ impl Peers {
     }
 
     /// Returns whether a peer may have an entry.
-    fn is_welcome(&self, name: PeerName) -> bool {
+    pub(crate) fn is_welcome(&self, name: PeerName) -> bool {
         let is_member = self
             .keys()
             .is_none_or(|keys| !keys.is_locked() || keys.is_member(name));
-        name == self.own || is_member && !self.excluded.contains(&name)
+        name == self.own || is_member
     }
 
     /// Returns whether a received record is, or need not be, signed by its peer.

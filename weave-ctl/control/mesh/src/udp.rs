@@ -299,7 +299,7 @@ impl Mesh {
             return self.has_tcp_connection(peer);
         }
         let is_forbidden = self.address_book.get(peer).is_some() && !self.address_book.may_dial(peer);
-        is_forbidden || self.peers.excluded.contains(&peer) || saved.day < unix_now / DAY - RETENTION
+        is_forbidden || !self.peers.is_welcome(peer) || saved.day < unix_now / DAY - RETENTION
     }
 
     fn try_saved_address(&mut self, call: &Call<'_>, peer: PeerName) {

@@ -432,6 +432,7 @@ impl Node {
             self.settle(time);
             self.serve_indirect(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
+            self.announce_allowed(time);
             let Gossip { mesh, parts, .. } = &mut self.gossip;
             let is_sent_to_each = self.paths.is_end_to_end() && !mesh.is_partial();
             let filters = parts.multicast.take_filters(mesh, is_sent_to_each);

@@ -36,6 +36,7 @@ use weave_policy::kubernetes::Cluster;
 use weave_policy::records::{Endpoint, Records};
 use weave_policy::world::{LocalPort, World};
 use weave_types::Now;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 use weave_types::next_multiple;
@@ -246,14 +247,19 @@ impl Policy {
         if self.ports.is_scanned() {
             self.publish_containers(time);
         }
-        self.ring_changed();
+        self.revision += u64::from(self.channel.records.locked().is_some());
         is_incomplete
     }
 
-    /// Notes a change of the address ring, which decides with host keys whose labels count, and what a quarantine denies.
+    /// Sets the addresses that each host may label in a cluster with host keys.
+    pub(crate) fn set_allowed(&mut self, allowed: Arc<AllowedAddresses>) {
+        self.members.allowed = Some(allowed);
+        self.revision += 1;
+    }
+
+    /// Notes a change of the address ring, which decides what a quarantine denies.
     pub(crate) fn ring_changed(&mut self) {
-        let is_locked = self.channel.records.locked().is_some();
-        self.revision += u64::from(is_locked || !self.channel.claims.is_empty());
+        self.revision += u64::from(!self.channel.claims.is_empty());
     }
 
     /// Withdraws the labels of the containers of a host that has left for good.
@@ -346,8 +352,10 @@ impl Policy {
                 return Ok(Some(endpoint.into()));
             }
             PolicyRequest::IsUsedRemotely(address) => {
+                let allowed = self.members.allowed.as_ref();
+                let may_use = |host| allowed.is_none_or(|allowed| allowed.allows(host, address));
                 let mut others = records.remote_endpoints();
-                let is_used = others.any(|(_, other)| other.addresses.contains(&address));
+                let is_used = others.any(|(host, other)| other.addresses.contains(&address) && may_use(host));
                 return Ok(Some(is_used.into()));
             }
             PolicyRequest::Apply(_) if self.is_kubernetes => return Err(RequestError::bad(ONLY_KUBECTL)),
@@ -628,7 +636,7 @@ impl Policy {
         let counts =
             |endpoint: &Endpoint| !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint);
         for endpoint in self.members.remote_containers(context, records, counts) {
-            world.set_holder(&endpoint.addresses, cluster.holder(endpoint).as_ref());
+            world.set_holder(&endpoint.addresses, cluster.holder(&endpoint).as_ref());
         }
         for (ifindex, port) in self.ports.iter() {
             let holder = port.endpoint.as_ref().and_then(|own| cluster.holder(own));

@@ -96,18 +96,23 @@ fn only_documents_that_an_admin_has_signed_count() {
 
 #[test]
 fn labels_count_only_from_their_host_and_for_its_own_addresses() {
-    let owner = |address: std::net::IpAddr| match address.to_string().as_str() {
-        "10.32.0.1" => Some(name(ADMIN)),
-        "10.32.0.2" => Some(name(MEMBER)),
-        _ => None,
+    let prefix = |text: &str| text.parse().unwrap();
+    let allowed = weave_types::allowed::AllowedAddresses {
+        owners: [
+            (prefix("10.32.0.1"), name(ADMIN)),
+            (prefix("10.32.0.2"), name(MEMBER)),
+        ]
+        .into(),
+        grants: [(name(MEMBER), prefix("192.0.2.2"))].into(),
+        ..Default::default()
     };
     for (origin, signer, address, counts) in [
         (MEMBER, Some(MEMBER), "10.32.0.2", true),
         (MEMBER, Some(MEMBER), "10.32.0.1", false),
         (ADMIN, Some(MEMBER), "10.32.0.1", false),
         (ADMIN, None, "10.32.0.1", false),
-        // An address outside the range belongs to no host.
-        (MEMBER, Some(MEMBER), "192.0.2.1", true),
+        (MEMBER, Some(MEMBER), "192.0.2.1", false),
+        (MEMBER, Some(MEMBER), "192.0.2.2", true),
     ] {
         let workload = Workload {
             name: "c".to_owned(),
@@ -120,9 +125,10 @@ fn labels_count_only_from_their_host_and_for_its_own_addresses() {
         };
         let mut sent = publisher(origin, signer);
         sent.set_endpoints(1, [(0, endpoint)].into_iter()).unwrap();
-        let count = observe(&sent)
-            .credible_endpoints(1, |_| Standing::Present, owner, |_| true)
-            .len();
+        let received = observe(&sent);
+        let credible =
+            received.credible_endpoints(1, |_| Standing::Present, (|_| None, Some(&allowed)), |_| true);
+        let count = credible.iter().flat_map(|endpoint| &endpoint.addresses).count();
         assert_eq!(count, usize::from(counts), "{origin} {signer:?} {address}");
     }
 }

@@ -1,11 +1,14 @@
 //! Weight of a record by the standing of its origin (control.md 6.4): whose claim to an address counts, and whose
 //! records go when there is no room.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_membership::roster::Host;
 use weave_mesh::records::Standing;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
 use crate::records::{DAY_MS, Endpoint, Entry, Records};
@@ -63,15 +66,14 @@ impl Records {
 
     /// Returns the containers of other hosts without those of strangers. Of two with one address, the one that has it
     /// comes later. `owner` returns the host from whose space an address is allocated. Only containers for which `counts`
-    /// returns true are considered. With host keys, a container with an address from another host's space is left out.
+    /// returns true are considered. With host keys, these have only the addresses that their host is `allowed`.
     pub fn credible_endpoints(
         &self,
         now: u64,
         standing: impl Fn(PeerName) -> Standing,
-        owner: impl Fn(IpAddr) -> Option<PeerName>,
+        (owner, allowed): (impl Fn(IpAddr) -> Option<PeerName>, Option<&AllowedAddresses>),
         counts: impl Fn(&Endpoint) -> bool,
-    ) -> Vec<&Endpoint> {
-        let all = self.remote_endpoints();
+    ) -> Vec<Cow<'_, Endpoint>> {
         let owners = |endpoint: &Endpoint| {
             Vec::from_iter(endpoint.addresses.iter().filter_map(|address| owner(*address)))
         };
@@ -80,17 +82,24 @@ impl Records {
             .into_iter()
             .flat_map(|roster| roster.hosts().values());
         let limited = hosts.filter(|host| host.is_member() && host.has_scope());
-        let limited = std::collections::BTreeMap::from_iter(limited.map(|host| (host.name, host)));
-        let mut all: Vec<_> = all
-            .filter(|(host, endpoint)| {
-                let may_run = |host: &&Host| host.may_run(&endpoint.workload.namespace.to_ascii_lowercase());
-                limited.get(host).is_none_or(may_run)
-            })
-            .filter(|(host, endpoint)| counts(endpoint) && standing(*host) != Standing::Stranger)
-            .filter(|(host, endpoint)| {
-                self.locked().is_none() || owners(endpoint).iter().all(|owner| owner == host)
-            })
-            .collect();
+        let limited = BTreeMap::from_iter(limited.map(|host| (host.name, host)));
+        let mut all = Vec::new();
+        for (host, endpoint) in self.remote_endpoints() {
+            let may_run = |host: &&Host| host.may_run(&endpoint.workload.namespace.to_ascii_lowercase());
+            if !counts(endpoint)
+                || standing(host) == Standing::Stranger
+                || !limited.get(&host).is_none_or(may_run)
+            {
+                continue;
+            }
+            let is_allowed =
+                |address: &IpAddr| allowed.is_none_or(|allowed| allowed.allows(host, address.to_canonical()));
+            let mut endpoint = Cow::Borrowed(endpoint);
+            if !endpoint.addresses.iter().all(is_allowed) {
+                endpoint.to_mut().addresses.retain(is_allowed);
+            }
+            all.push((host, endpoint));
+        }
         all.sort_by_cached_key(|(host, endpoint)| {
             let owners = owners(endpoint);
             let is_owner = !owners.is_empty() && owners.iter().all(|owner| owner == host);

@@ -179,7 +179,7 @@ fn the_most_credible_claim_to_an_address_comes_last() {
         _ if host >= self::host(7).own => Standing::Present,
         _ => Standing::Absent,
     };
-    let ranked = records.credible_endpoints(1, standing, |_| PeerName::from_u64(6), |_| true);
+    let ranked = records.credible_endpoints(1, standing, (|_| PeerName::from_u64(6), None), |_| true);
     let names: String = ranked
         .iter()
         .map(|endpoint| endpoint.workload.name.as_str())

@@ -159,7 +159,12 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     }
     let remove = |name: &str| {
         let name = view.names.argument(name);
-        format!("weave rmpeer {name}, on exactly one host, if it will not return")
+        let place = if view.report.cluster.is_some() {
+            "admin"
+        } else {
+            "host"
+        };
+        format!("weave rmpeer {name}, on exactly one {place}, if it will not return")
     };
     let is_isolated = !view.report.router.has_connection();
     let total = ipam.range_num_ips.max(1);

@@ -141,6 +141,9 @@ impl Node {
                 .extend(names.take_zone_update(time.now).map(Output::Zone));
         }
         if self.allowed.as_ref() != Some(&allowed) {
+            if let Some(allowed) = &allowed {
+                self.gossip.parts.policy.set_allowed(Arc::clone(allowed));
+            }
             self.allowed = Some(allowed.clone());
             self.out.push(Output::AllowedAddresses(allowed));
         }
@@ -179,7 +182,7 @@ impl Node {
         }
         if evicted != self.effects.evicted || !expired.is_empty() {
             self.gossip
-                .handle(time, mesh::Input::Exclude(&evicted | &expired));
+                .handle(time, mesh::Input::ForgetAddresses(&evicted | &expired));
         }
         self.effects.evicted = evicted;
     }

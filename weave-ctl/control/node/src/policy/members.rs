@@ -1,14 +1,17 @@
 //! Standing of the hosts whose records this host has (control.md 6.4). Containers outlive their host's daemon, so the
 //! records of a member count while it is away. Those of a stranger do not.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
 use weave_mesh::records::Standing;
 use weave_policy::records::{Endpoint, Records};
 use weave_types::Now;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 
@@ -33,6 +36,8 @@ pub(super) struct Members {
     /// Time since which a host runs another daemon than the one that has published its containers.
     silent_since: BTreeMap<PeerName, Now>,
     ipv6: Option<Ipv6Range>,
+    /// Addresses that each host may label; `None` without host keys.
+    pub(super) allowed: Option<Arc<AllowedAddresses>>,
 }
 
 impl Members {
@@ -46,6 +51,7 @@ impl Members {
             owners: ring.map(|ring| ring.owners()).unwrap_or_default(),
             silent_since: BTreeMap::new(),
             ipv6,
+            allowed: None,
         })
     }
 
@@ -152,8 +158,13 @@ impl Members {
         context: &Context<'_>,
         records: &'a Records,
         counts: impl Fn(&Endpoint) -> bool,
-    ) -> Vec<&'a Endpoint> {
+    ) -> Vec<Cow<'a, Endpoint>> {
         let owner = |address| self.owner(context, address);
-        records.credible_endpoints(context.time.unix_ms, self.standing(context), owner, counts)
+        records.credible_endpoints(
+            context.time.unix_ms,
+            self.standing(context),
+            (owner, self.allowed.as_deref()),
+            counts,
+        )
     }
 }
