@@ -466,11 +466,12 @@ fn the_recovery_key_frees_a_host_that_a_revoked_admin_has_captured() {
 fn a_member_that_takes_itself_for_an_admin_or_for_another_host_convinces_nobody() {
     Plan::mesh(2).test("pretend", |lab: &Lab| {
         let (admin, member) = (lab.host(1)?, lab.host(2)?);
-        // Without a pool no ring exists yet, whose saved addresses would keep the member from changing its name.
-        init(admin, &["--ipalloc-default-subnet", "10.32.0.0/12"])?;
+        init(admin, &[])?;
         join(member, admin, &[])?;
         // The member replaces the roster by one of its own, in which it has another name.
         tamper(member, |ours| {
+            // Its saved addresses would keep it from changing its name.
+            fs::remove_file(member.data_dir().join("weave.redb"))?;
             let host = |name, nickname: &str| weave_membership::roster::Applicant {
                 name,
                 nickname: nickname.to_owned(),

@@ -85,7 +85,10 @@ fn a_scope_limits_networks_names_labels_and_flows() {
 
         let attach = |host: &Host, name: &str, project: &str| {
             let container = host.container(name)?;
-            let address = host.attach(&container, &["--namespace", project, "--label=app=any"])?[0];
+            let address = host.attach(
+                &container,
+                &["--namespace", project, &format!("--label=app={name}")],
+            )?[0];
             let hostname = format!("{name}.weave.local");
             host.weave(&[
                 "dns-add",
@@ -115,7 +118,7 @@ fn a_scope_limits_networks_names_labels_and_flows() {
 
         let mut policy = network_policy(
             "inside",
-            "any",
+            "vault",
             serde_json::json!({"ingress": [{"from": [{"podSelector": {}}]}]}),
         );
         policy["metadata"]["namespace"] = "bank".into();
