@@ -8,7 +8,7 @@ use weave_tests::process::{self, Background, LIMIT, wait_for};
 const FLOATING: &str = "10.47.255.10";
 
 /// Waits until `doctor` says this.
-fn wait_doctor(host: &Host, parts: &[&str]) -> Result<()> {
+pub(crate) fn wait_doctor(host: &Host, parts: &[&str]) -> Result<()> {
     wait_for("the finding", LIMIT, || {
         let doctor = host.weave(&["doctor"])?;
         let text = Vec::from_iter(doctor.stdout.split_whitespace()).join(" ");
@@ -35,11 +35,14 @@ fn keepalived(engine: &Engine<'_>, interface: &str, priority: u8) -> Result<Back
 #[test]
 #[ignore = "needs root"]
 fn keepalived_fails_over_between_two_hosts() {
-    Plan::mesh(2).without_keys().test("vrrp", |lab: &Lab| {
+    Plan::mesh(2).test("vrrp", |lab: &Lab| {
         need("keepalived")?;
         let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
         one.launch(&["--ipalloc-init=consensus=2"])?;
         two.launch(&["--ipalloc-init=consensus=2", &one.host().address().to_string()])?;
+        for host in lab.hosts() {
+            lab.grant(host, &format!("{FLOATING}/32"))?;
+        }
         let (client, _) = two.host().attached("client")?;
         let wait_served_by = |engine: &Engine<'_>| {
             wait_for("the floating address", LIMIT, || {

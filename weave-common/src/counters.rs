@@ -61,6 +61,14 @@ counters! {
     flood_copies,
     /// Floods received from a neighbour other than the one in the spanning tree: delivered on this host only.
     flood_astray,
+    /// Copies of floods not sent, as their network is outside the neighbour's scope.
+    flood_hidden,
+    /// Floods that another host has passed on, but that are not for this one, or not from an address of their origin.
+    flood_filtered,
+    /// Sent to other peers from an address that this host may not use, so that they drop it.
+    sent_unallowed,
+    /// Delivered to the container with the destination IP address, although it was for another MAC address.
+    readdressed,
     /// Sent to another peer by sleeve.
     to_sleeve,
     /// Delivered from sleeve to a container.
@@ -117,6 +125,12 @@ counters! {
     drop_spoofed_mac,
     /// Dropped: the source IP address is forged or unreadable. It was not assigned to the container.
     drop_spoofed_ip,
+    /// Dropped: the sending host may not use the source address.
+    drop_unallowed_source,
+    /// Dropped: no host may use the destination address, or a unicast packet has a group MAC address.
+    drop_unallowed_destination,
+    /// Dropped: a host has sent it in the name of another one.
+    drop_forged_origin,
     /// Dropped: this host is ephemeral, and its lease has ended.
     drop_lease_ended,
     /// Dropped: an IPv6 router advertisement or redirect of a container.

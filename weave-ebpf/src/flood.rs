@@ -7,7 +7,7 @@ use weave_common::{FLOOD_SLEEVE, MAX_FLOOD_HOPS, NextHop, ROUTED};
 use crate::encap::set_key;
 use crate::maps::{FLOODS, count, usable_next_hop};
 use crate::packet::{ETH_LEN, priority, set_priority, set_tc_index, tc_index, vni};
-use crate::{multicast, sleeve};
+use crate::{allowed, multicast, sleeve};
 
 /// Value of `from` for a flood that needs no check against the tree: it begins on this host, or userspace has checked
 /// it.
@@ -59,7 +59,7 @@ pub unsafe extern "C" fn flood_copy(skb: *mut __sk_buff, neighbour: u32, origin:
         copy_to_sleeve(&ctx, None, origin);
         return 0;
     }
-    if multicast::is_unwanted(&ctx, neighbour.into()) {
+    if multicast::is_unwanted(&ctx, neighbour.into()) || allowed::is_hidden(&ctx, neighbour) {
         return 0;
     }
     let Some(hop) = usable_next_hop(neighbour) else {

@@ -1,6 +1,7 @@
 //! Learning of MAC addresses (wire.md 6.9): an address that has moved is taken over at once (wire.md 12.8).
 
 use aya_ebpf::programs::TcContext;
+use weave_common::allowed::Authority;
 use weave_common::{Config, MacEntry, MacKey};
 
 use crate::flow_cache;
@@ -45,28 +46,37 @@ pub fn local(config: &Config, address: [u8; 6], ifindex: u32) -> bool {
 }
 
 /// Learns that `address` is at peer `src`. Returns `false` and counts a drop if the address is invalid, if there is no
-/// such peer, or if the address belongs to a container on this host. Other addresses seen on this host may move.
+/// such peer, or if the address belongs to a container on this host. `authority` decides whether other addresses move.
 #[inline(always)]
-pub fn remote(ctx: &TcContext, config: &Config, address: [u8; 6], src: u32) -> bool {
+pub fn remote(ctx: &TcContext, config: &Config, address: [u8; 6], src: u32, authority: Authority) -> bool {
     if !is_valid_source(ctx, address) {
         return false;
     }
+    let mut flags = if authority == Authority::Granted {
+        MacEntry::GRANTED
+    } else {
+        0
+    };
     let known = mac(address);
     if let Some(known) = known
         && known.flags & MacEntry::LOCAL == 0
         && u32::from(known.peer) == src
     {
         // The peer was known when the address was learnt, and its addresses are deleted with it.
-        if !is_stale(config, known) {
+        flags |= known.flags;
+        if flags == known.flags && !is_stale(config, known) {
             return true;
         }
     } else if peer(src).is_none() {
         count!(ctx, drop_unknown_source);
         return false;
-    } else if known.is_some_and(|known| belongs_to_container(known, address)) {
+    } else if stays_local(config, known, address, authority) {
         count!(ctx, drop_spoofed_mac);
         return false;
-    } else if known.is_some() {
+    } else if let Some(known) = known {
+        if !authority.takes_remote(known.flags & MacEntry::GRANTED != 0) {
+            return true;
+        }
         count!(moved);
     } else {
         count!(learnt);
@@ -77,18 +87,24 @@ pub fn remote(ctx: &TcContext, config: &Config, address: [u8; 6], src: u32) -> b
         MacEntry {
             ifindex: 0,
             peer: src as u16,
-            flags: 0,
+            flags,
             last_seen_s: 0,
         },
     );
     true
 }
 
-/// Returns whether `address` belongs to the container behind its port. This is known only of ports whose source addresses
-/// are checked.
+/// Returns whether `address` is on this host, and a peer may not use it. That it belongs to the container behind its port is
+/// known only if the port's source addresses are checked.
 #[inline(always)]
-fn belongs_to_container(known: &MacEntry, address: [u8; 6]) -> bool {
-    known.flags & MacEntry::LOCAL != 0 && source(known.ifindex).is_some_and(|source| source.mac == address)
+fn stays_local(config: &Config, known: Option<&MacEntry>, address: [u8; 6], authority: Authority) -> bool {
+    if authority != Authority::Unchecked && address == config.bridge_mac {
+        return true;
+    }
+    let Some(known) = known.filter(|known| known.flags & MacEntry::LOCAL != 0) else {
+        return false;
+    };
+    !authority.takes_local() || source(known.ifindex).is_some_and(|source| source.mac == address)
 }
 
 /// Returns whether the address's last-seen time must be refreshed.

@@ -23,6 +23,7 @@
 #![cfg_attr(target_arch = "bpf", feature(asm_experimental_arch))]
 
 mod aggregates;
+mod allowed;
 mod answer;
 mod decap;
 mod ecn;

@@ -3,6 +3,7 @@
 use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, RingBuf};
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
+use weave_common::allowed::{self, MAX_PREFIXES};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::networks::{MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
@@ -69,6 +70,14 @@ pub static SUBNETS: LpmTrie<Ipv6, NetworkId, { MAX_SUBNETS as usize }> = LpmTrie
 /// Networks of the ports.
 #[btf_map]
 pub static MEMBERS: HashMap<Member, u32, { MAX_MEMBERS as usize }, ON_DEMAND> = HashMap::new();
+
+/// Addresses that each host may use. Read only with [`Config::CHECKS_ADDRESSES`].
+#[btf_map]
+pub static ALLOWED: LpmTrie<allowed::Key, allowed::Entry, { MAX_PREFIXES as usize }> = LpmTrie::new();
+
+/// Latest address for which each host has lacked an entry in `ALLOWED`, by short ID.
+#[btf_map]
+pub static UNALLOWED: HashMap<u32, Refusal, { MAX_PEERS as usize }, ON_DEMAND> = HashMap::new();
 
 /// Owner of each IP address of the overlay, as far as it is known. The kernel removes those that were not used for longest.
 #[btf_map]

@@ -8,7 +8,7 @@ use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
 use crate::shortcut::Cleared;
 use crate::transmit::{Origin, pass_to_bridge, send_to_peer};
-use crate::{answer, host_nat, learn, networks, policy, resolve, spoof};
+use crate::{allowed, answer, host_nat, learn, networks, policy, resolve, spoof};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
@@ -48,16 +48,23 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     } else {
         mac(eth.dst_addr)
     };
+    let peer = match to {
+        Some(to) if to.flags & MacEntry::LOCAL == 0 => allowed::route(ctx, config, to.peer.into()),
+        _ => allowed::ALL,
+    };
+    if peer == allowed::NOBODY {
+        return DROP;
+    }
     if is_limited {
-        return pass_to_bridge(ctx, &eth, to, NEXT);
+        return pass_to_bridge(ctx, &eth, peer, NEXT);
     }
     if to.is_some() && !host_nat::may_skip_bridge(ctx, 0) {
-        return pass_to_bridge(ctx, &eth, to, OK);
+        return pass_to_bridge(ctx, &eth, peer, OK);
+    }
+    if peer != allowed::ALL {
+        return send_to_peer(ctx, config, &eth, peer, Origin::Port);
     }
     match to {
-        Some(to) if to.flags & MacEntry::LOCAL == 0 => {
-            send_to_peer(ctx, config, &eth, u32::from(to.peer), Origin::Port)
-        }
         // For a frame to its own port the bridge's hairpin mode decides.
         Some(to) if to.skips_bridge() && to.ifindex != port => {
             let receiver = to.ifindex;

@@ -7,7 +7,7 @@ use weave_common::{Config, Ipv6, MacEntry, Sender};
 use crate::maps::{self, count, is_enabled, mac};
 use crate::outer::TTL;
 use crate::packet::{DROP, OK, Size, is_group, mark, redirect_peer};
-use crate::{flood, host_nat, learn, networks, resolve};
+use crate::{allowed, flood, host_nat, learn, networks, resolve};
 
 /// Returns whether this host may receive frames of peer `src`. A refusal is counted.
 #[inline(always)]
@@ -55,23 +55,42 @@ pub enum Transport {
 }
 
 /// Delivers a frame of peer `src` that has no outer headers: to its container if that is known, else to the bridge.
-/// A flood also goes on along the spanning tree of `src`.
+/// A flood also goes on along the spanning tree of `src`. `is_relayed`: another peer has handed the frame over.
 #[inline(always)]
-pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transport: Transport) -> i32 {
-    if !learn::remote(ctx, config, eth.src_addr, src) {
+pub fn deliver(
+    ctx: &TcContext,
+    config: &Config,
+    eth: &EthHdr,
+    src: u32,
+    is_relayed: bool,
+    transport: Transport,
+) -> i32 {
+    let is_checked = allowed::is_on(config);
+    let is_for_group = is_group(eth.dst_addr);
+    if is_checked && is_relayed && !(is_for_group && allowed::relays_floods(config)) {
+        count!(ctx, drop_forged_origin);
         return DROP;
     }
-    if resolve::is_message(ctx, eth, 0) {
-        resolve::learn_owner(ctx, eth);
+    let authority = allowed::admit(ctx, config, src, is_relayed);
+    match authority {
+        Some(authority) if !learn::remote(ctx, config, eth.src_addr, src, authority) => return DROP,
+        Some(_) if resolve::is_message(ctx, eth, 0) => resolve::learn_owner(ctx, eth),
+        // A flood that is not for this host may be for those behind it, which check it themselves.
+        None if !is_for_group => return DROP,
+        _ => {}
     }
     if let Transport::Vxlan { from, packets, .. } = transport {
         let bytes = ctx.len();
         maps::count_received(from, Size { packets, bytes });
     }
-    if !is_group(eth.dst_addr)
-        && let Some(to) = mac(eth.dst_addr)
-        && to.flags & MacEntry::LOCAL != 0
-    {
+    let mut to = None;
+    if !is_for_group {
+        to = mac(eth.dst_addr).filter(|to| to.flags & MacEntry::LOCAL != 0);
+        if to.is_none() && is_checked {
+            to = allowed::readdress(ctx);
+        }
+    }
+    if let Some(to) = to {
         if to.skips_bridge() && host_nat::may_skip_bridge(ctx, 0) {
             let port = to.ifindex;
             if !networks::may_receive(ctx, port) {
@@ -83,7 +102,7 @@ pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transpo
             }
             return redirect_peer(ctx, port);
         }
-    } else {
+    } else if is_for_group || !is_checked {
         count!(flood_relay);
         match transport {
             // The TTL decreases, so that a loop ends (wire.md 12.13).
@@ -91,6 +110,9 @@ pub fn deliver(ctx: &TcContext, config: &Config, eth: &EthHdr, src: u32, transpo
             Transport::Sleeve { leaf: false } => flood::send_copies(ctx, src, flood::CHECKED, TTL),
             Transport::Sleeve { leaf: true } => count!(flood_astray),
         }
+    }
+    if authority.is_none() {
+        return DROP;
     }
     count!(bridge_in);
     OK

@@ -17,7 +17,7 @@ use crate::packet::{
     DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, eth_words, has_vlan_tag, header_at, ifindex, is_group,
     protocol, vni, word,
 };
-use crate::{host_nat, learn, networks, policy, spoof, spoof_ipv6, too_big};
+use crate::{allowed, host_nat, learn, networks, policy, spoof, spoof_ipv6, too_big};
 
 // Offsets in a frame, in bytes.
 const IPV4_SOURCE: usize = ETH_LEN + offset_of!(Ipv4Hdr, src_addr);
@@ -138,6 +138,9 @@ fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
         if !has_ip || source.mac != eth.src_addr {
             return None;
         }
+    }
+    if !allowed::agrees(ctx, config, peer) {
+        return None;
     }
     encap::prepare(tunnel, eth, hop, vni(peer, config.short_id));
     Some(())

@@ -7,7 +7,7 @@
 
 use aya_ebpf::helpers::generated::{bpf_skb_change_head, bpf_skb_vlan_pop};
 use aya_ebpf::programs::TcContext;
-use weave_common::{Config, LEAF_TAG, ROUTED, SleevePrefix};
+use weave_common::{Config, LEAF_TAG, RELAYED_TAG, ROUTED, SleevePrefix};
 
 use crate::maps::{config, count};
 use crate::packet::{
@@ -91,6 +91,7 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     let tag = unsafe { (*ctx.skb.skb).vlan_tci };
     let src = tag & 0xfff;
     let leaf = tag & u32::from(LEAF_TAG) != 0;
+    let is_relayed = tag & u32::from(RELAYED_TAG) != 0;
     // SAFETY: plain helper call. If the frame has a tag of its own, the kernel now moves that one to the context.
     if unsafe { bpf_skb_vlan_pop(ctx.skb.skb) } != 0 {
         count!(ctx, drop_error);
@@ -102,5 +103,5 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     if !receive::accepts(ctx, config, src) {
         return DROP;
     }
-    receive::deliver(ctx, config, &eth, src, Transport::Sleeve { leaf })
+    receive::deliver(ctx, config, &eth, src, is_relayed, Transport::Sleeve { leaf })
 }

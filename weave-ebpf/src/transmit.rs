@@ -11,7 +11,7 @@ use crate::packet::{
     set_priority, vni,
 };
 use crate::too_big::Fit;
-use crate::{encap, flood, host_nat, learn, lease, policy, resolve, sleeve, too_big};
+use crate::{allowed, encap, flood, host_nat, learn, lease, policy, resolve, sleeve, too_big};
 
 /// Handles a frame that the bridge sends to the overlay, through the VXLAN device or the TAP of sleeve.
 #[inline(always)]
@@ -40,13 +40,14 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
         count!(ctx, drop_spanning_tree);
         return DROP;
     }
+    let mut by_mac = allowed::ALL;
     if !is_group(eth.dst_addr) {
         match mac(eth.dst_addr) {
             Some(to) if to.flags & MacEntry::LOCAL != 0 => {
                 count!(ctx, drop_local_destination);
                 return DROP;
             }
-            Some(to) => return send_to_peer(ctx, config, &eth, u32::from(to.peer), Origin::Bridge),
+            Some(to) => by_mac = to.peer.into(),
             // The bridge has learnt that the address is behind sleeve, so userspace may know it as well.
             None if ifindex(ctx) == config.sleeve_ifindex => return OK,
             None => {}
@@ -55,19 +56,25 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
         // The bridge gives the host's own broadcasts to every port, also to those that must not flood.
         return DROP;
     }
-    // Only the copies are sent; the original is dropped.
-    count!(flood);
-    flood::send_copies(ctx, config.short_id, flood::CHECKED, TTL);
+    match allowed::route(ctx, config, by_mac) {
+        // Only the copies are sent; the original is dropped.
+        allowed::ALL => {
+            count!(flood);
+            flood::send_copies(ctx, config.short_id, flood::CHECKED, TTL);
+        }
+        allowed::NOBODY => {}
+        peer if peer == config.short_id => count!(ctx, drop_local_destination),
+        peer => return send_to_peer(ctx, config, &eth, peer, Origin::Bridge),
+    }
     DROP
 }
 
 /// Leaves a container's frame to the bridge with `verdict`, which is `NEXT` if the filter of a bandwidth limit has to queue
-/// it first. The length is checked here, because the sender cannot be answered later.
+/// it first. The length is checked here, because the sender cannot be answered later. `peer` may be [`allowed::ALL`].
 #[inline(always)]
-pub fn pass_to_bridge(ctx: &TcContext, eth: &EthHdr, to: Option<&MacEntry>, verdict: i32) -> i32 {
-    if let Some(to) = to
-        && to.flags & MacEntry::LOCAL == 0
-        && let Some(hop) = usable_next_hop(u32::from(to.peer))
+pub fn pass_to_bridge(ctx: &TcContext, eth: &EthHdr, peer: u32, verdict: i32) -> i32 {
+    if peer != allowed::ALL
+        && let Some(hop) = usable_next_hop(peer)
         && !has_vlan_tag(ctx)
         && too_big::check(ctx, eth, hop.mtu) == Fit::Refuse
     {

@@ -7,6 +7,7 @@ use aya_ebpf::programs::TcContext;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 use network_types::udp::UdpHdr;
 use network_types::vxlan::{VXLAN_I_FLAG_MASK, VxlanHdr};
+use weave_common::allowed::Authority;
 use weave_common::{Config, MacEntry};
 
 use crate::decap::{self, Delivery};
@@ -18,7 +19,7 @@ use crate::packet::{
     DROP, ETH_LEN, ETH_P_IP, ETH_P_IPV6, NEXT, Size, eth_words, header_at, ifindex, is_group, is_heartbeat,
     protocol, store, store_at, vni_peers, word,
 };
-use crate::{heartbeat, host_nat, learn, networks, receive, relay, resolve, too_big};
+use crate::{allowed, heartbeat, host_nat, learn, networks, receive, relay, resolve, too_big};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext) -> i32 {
@@ -64,6 +65,10 @@ fn handle_packet<I: OuterIp>(ctx: &TcContext) -> i32 {
 
 #[inline(always)]
 fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> i32 {
+    if may_hide_discovery(ctx, config, outer) {
+        count!(to_stack);
+        return NEXT;
+    }
     let delivery = match cache_entry(ctx, config, outer) {
         Some(delivery) if delivery.port != 0 && delivery.underlay == ifindex(ctx) => *delivery,
         slot => match look_up(ctx, config, outer) {
@@ -85,6 +90,14 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
         return NEXT;
     }
     decap::deliver(ctx, outer, delivery)
+}
+
+/// Returns whether the inner packet may be neighbour discovery, also behind extension headers, in a cluster with host keys. Its
+/// admission depends on more than the flow cache knows.
+#[inline(always)]
+fn may_hide_discovery<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> bool {
+    let hop_limit = size_of::<Outer<I>>() + offset_of!(Ipv6Hdr, hop_limit);
+    allowed::is_on(config) && outer.inner.ether_type == ETH_P_IPV6 && ctx.load(hop_limit) == Ok(u8::MAX)
 }
 
 /// Returns the packet's entry in the flow cache; `None` if the packet is for another peer, or cannot be cached.
@@ -163,7 +176,18 @@ fn look_up<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> Co
         return Break(Egress::from_next_hop(hop).send(size));
     }
     let inner = &outer.inner;
-    if !learn::remote(ctx, config, inner.src_addr, src) {
+    let authority = if !allowed::is_on(config) {
+        Authority::Unchecked
+    } else if sender.short_id == src
+        && let Some(authority) = allowed::admit_by_address(ctx, Outer::<I>::LEN, src)
+    {
+        authority
+    } else {
+        // The program at the VXLAN device decides.
+        count!(to_stack);
+        return Break(NEXT);
+    };
+    if !learn::remote(ctx, config, inner.src_addr, src, authority) {
         return Break(DROP);
     }
     if !is_group(inner.dst_addr)

@@ -6,7 +6,7 @@ use aya_ebpf::helpers::generated::bpf_skb_get_tunnel_key;
 use aya_ebpf::programs::TcContext;
 use network_types::eth::EthHdr;
 use weave_common::ecn::may_mark;
-use weave_common::{Config, Ipv6, ROUTED, VXLAN_PRIORITY, ipv4_mapped};
+use weave_common::{Config, Ipv6, NextHop, ROUTED, VXLAN_PRIORITY, ipv4_mapped};
 
 use crate::esp::{self, Decrypted};
 use crate::maps::{config, count, count_received, peer, sender};
@@ -50,7 +50,15 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     } = arrival;
     let (dst, src) = vni_peers(vni);
     if dst == config.short_id {
-        return receive::deliver(ctx, config, &eth, src, Transport::Vxlan { from, ttl, packets });
+        let is_relayed = from != src && !shares_address(src, &ip);
+        return receive::deliver(
+            ctx,
+            config,
+            &eth,
+            src,
+            is_relayed,
+            Transport::Vxlan { from, ttl, packets },
+        );
     }
     let Some(hop) = relay::next_hop(ctx, from, &ip, ttl, dst) else {
         return DROP;
@@ -67,6 +75,12 @@ pub fn ingress(ctx: &TcContext) -> i32 {
     }
     count!(ctx, relay);
     encap::send_by_device(ctx, hop)
+}
+
+/// Returns whether the peer `src` is one of several neighbours at `ip`, whose packets cannot be told apart.
+#[inline(always)]
+fn shares_address(src: u32, ip: &Ipv6) -> bool {
+    peer(src).is_some_and(|hop| hop.flags & NextHop::SHARED != 0 && relay::is_same_ip(&hop.remote_ip, ip))
 }
 
 /// Sets `arrival`, or returns `false` if the frame is refused or a heartbeat.

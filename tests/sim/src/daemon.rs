@@ -358,7 +358,7 @@ impl World<Daemon> {
                 no_fastdp: (!launch.has_fast_path).then_some(weave_types::fallback::Fallback::Unavailable),
                 has_sleeve: true,
                 has_aes: true,
-                sleeve_enforces_mtu: false,
+                is_open_vswitch: false,
                 trusted_subnets: Default::default(),
                 mtu: Mtu::auto(
                     Some((INTERFACE_MTU.into(), "eth0")),

@@ -305,6 +305,18 @@ impl Lab {
         Ok(())
     }
 
+    /// Lets a host use the addresses of a prefix. The first host, which is the admin, has to be running.
+    ///
+    /// # Errors
+    /// If the admin does not learn of the host within the time limit, or refuses.
+    pub fn grant(&self, host: &Host, prefix: &str) -> Result<()> {
+        let admin = self.host(1)?;
+        crate::process::wait_for("the grant", crate::process::LIMIT, || {
+            let granted = admin.weave(&["grant", &host.name(), "--address", prefix])?;
+            granted.ok().map(|_| Some(()))
+        })
+    }
+
     /// Switches all underlay links of a host on or off.
     ///
     /// # Errors

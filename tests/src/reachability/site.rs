@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::changes::{Change, Naming};
 use super::config::{
-    AttachMethod, BRIDGED, Config, Container, DOCKER0, Firewall, HOSTS, INTERNAL, NETWORKS, Node, SUBNETS,
-    Service, ServiceKind, in_subnet, is_named, subnet_of, uplink,
+    AttachMethod, BRIDGED, Config, Container, DOCKER0, FLOATING, Firewall, HOSTS, INTERNAL, NETWORKS, Node,
+    SUBNETS, Service, ServiceKind, in_subnet, is_named, lan, subnet_of, uplink,
 };
 use super::documents::{document, namespaces};
 use super::probes::twin;
@@ -77,8 +77,22 @@ impl<'a> Site<'a> {
         site.wait_connected()?;
         for host in HOSTS {
             site.create_networks(host)?;
+            if site.config.has_keys {
+                site.grant(host)?;
+            }
         }
         Ok(site)
+    }
+
+    /// Lets a host use the floating addresses and those of its machine on the LAN, as it could without keys.
+    fn grant(&mut self, host: usize) -> Result<()> {
+        let floating = SUBNETS.map(|subnet| format!("{}/32", in_subnet(subnet, FLOATING)));
+        let outside = [format!("{}/32", lan(host)), format!("{}/128", twin(lan(host)))];
+        for prefix in floating.into_iter().chain(outside) {
+            let command = format!("weave-ctl grant {} --address {prefix}", self.host(host).name());
+            self.run(Node::Host(0), &command)?;
+        }
+        Ok(())
     }
 
     fn create_networks(&mut self, host: usize) -> Result<()> {

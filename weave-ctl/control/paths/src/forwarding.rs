@@ -126,6 +126,12 @@ pub struct Tables {
     pub senders: BTreeMap<Ipv6, Sender>,
     /// Peers with a new short ID, as pairs of old and new. Their MAC addresses move to the new one.
     pub renumbered: Vec<(u32, u32)>,
+    /// Name of this host.
+    pub own_name: Option<PeerName>,
+    /// Short IDs of the hosts in the topology, including this one.
+    pub short_ids: BTreeMap<PeerName, u16>,
+    /// See [`View::shares_tree`].
+    pub shares_tree: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -237,8 +243,13 @@ impl Forwarding {
 
     /// Computes the contents of the maps for the present topology.
     pub fn update(&mut self, now: Now, view: &View) -> Tables {
+        let own = view.own_name.zip(u16::try_from(view.own_id).ok());
+        let others = view.peers.iter().map(|(name, id)| (*name, id.get()));
         let mut tables = Tables {
             renumbered: self.update_short_ids(view),
+            own_name: view.own_name,
+            short_ids: own.into_iter().chain(others).collect(),
+            shares_tree: view.shares_tree,
             ..Tables::default()
         };
         let view = &self.without_early_sleeve(now, view);

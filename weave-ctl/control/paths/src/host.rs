@@ -49,6 +49,11 @@ pub(crate) struct Host {
 }
 
 impl Host {
+    /// Returns whether encrypted frames must take sleeve, because only its threads can check their addresses (wire.md 13.11).
+    pub(crate) fn checks_on_sleeve(&self) -> bool {
+        self.config.is_open_vswitch && self.credentials.as_ref().is_some_and(Credentials::has_host_keys)
+    }
+
     pub(crate) fn new(config: Config, gatherer: CandidateGatherer, secrets: SecretSource) -> Self {
         Self {
             config,
@@ -137,7 +142,7 @@ impl Context<'_> {
             aes: config.has_aes,
             mtu: self.host.mtu(),
             port: config.port,
-            has_fast_path: config.no_fastdp.is_none(),
+            has_fast_path: config.no_fastdp.is_none() && !self.host.checks_on_sleeve(),
             has_sleeve: config.has_sleeve,
         }
     }

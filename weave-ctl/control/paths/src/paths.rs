@@ -60,8 +60,9 @@ pub struct Config {
     pub has_sleeve: bool,
     /// Whether the processor has instructions for AES.
     pub has_aes: bool,
-    /// Whether the fast path leaves it to sleeve's threads to enforce the MTU of a pair of hosts, as Open vSwitch does.
-    pub sleeve_enforces_mtu: bool,
+    /// Whether the fast path is Open vSwitch, which leaves it to sleeve's threads to enforce the MTU of a pair of hosts, and to
+    /// check addresses.
+    pub is_open_vswitch: bool,
     /// Overlay MTU.
     pub mtu: Mtu,
     /// Age at which the keys of a session are renewed.

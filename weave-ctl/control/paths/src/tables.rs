@@ -153,6 +153,7 @@ impl Sources<'_> {
             mtu: self.host.mtu(),
             by_id: ids.iter().map(|(name, id)| (*id, *name)).collect(),
             ids,
+            shares_tree: view.shares_tree,
             on_demand: view.on_demand.iter().copied().collect(),
             relays: relays.collect(),
             known: self.mesh.peers().map(|peer| peer.name).collect(),

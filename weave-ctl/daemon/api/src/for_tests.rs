@@ -55,7 +55,7 @@ pub fn config() -> Config {
             has_sleeve: true,
             rekey_after: Duration::from_secs(3600),
             has_aes: false,
-            sleeve_enforces_mtu: false,
+            is_open_vswitch: false,
             trusted_subnets: Default::default(),
             mtu: Mtu::fixed(1376),
             inherited: BTreeMap::new(),

@@ -190,7 +190,7 @@ impl Daemon {
                 self.inbox.answer(id, result);
             }
             Output::FindAttached => self.paths.find_attached(),
-            Output::AllowedAddresses(_) => {}
+            Output::AllowedAddresses(allowed) => self.paths.set_allowed(allowed),
             Output::AddressUse(allowed) => self.paths.set_address_use(allowed),
             Output::GivenPeers(peers) => self.paths.set_given_peers(peers),
             Output::OwnRanges(ranges) => self.paths.set_own_ranges(ranges),

@@ -17,6 +17,8 @@ use weave_overlay::fastdp::xdp::XdpPolicy;
 use weave_overlay::forwarding::Tables;
 use weave_types::sources::Sources;
 
+#[path = "bpf_programs/allowed.rs"]
+mod allowed;
 #[path = "bpf_programs/esp.rs"]
 mod esp;
 #[path = "bpf_programs/flow_cache.rs"]

@@ -28,6 +28,7 @@ use weave_paths::{
 use weave_transport::Stream;
 use weave_transport::udp;
 use weave_types::address::Cidr;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::connection::ConnectionError;
 use weave_types::name::ShortId;
 
@@ -286,6 +287,15 @@ impl PathDriver {
     /// Sets the addresses that this host and its containers may use.
     pub fn set_address_use(&self, allowed: AddressUse) {
         self.host.send(Command::AddressUse(allowed));
+    }
+
+    /// Sets the addresses that each host may use; `None` without host keys.
+    pub fn set_allowed(&self, allowed: Option<Arc<AllowedAddresses>>) {
+        if let Some(sleeve) = &self.sleeve {
+            sleeve.engine().set_allowed(allowed.clone());
+        }
+        self.host.allowed.send_replace(allowed);
+        self.host.send(Command::Allowed);
     }
 
     /// Sets the addresses of the peers that the operator has given.

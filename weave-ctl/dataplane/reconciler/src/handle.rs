@@ -14,6 +14,7 @@ use weave_linux::{Netlink, ipv6, overlap, time_limit};
 use weave_node::{Detail, NodeReport, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_types::address::IpNetwork;
+use weave_types::allowed::AllowedAddresses;
 
 use crate::exposure::Exposure;
 use crate::firewall::Firewall;
@@ -40,6 +41,8 @@ pub(crate) struct Shared {
     pub(crate) policy: Kernel,
     /// Multicast groups for the worker to write.
     pub(crate) listeners: watch::Sender<Listeners>,
+    /// Addresses that each host may use; `None` without host keys.
+    pub(crate) allowed: watch::Sender<Option<Arc<AllowedAddresses>>>,
     /// Tells the task for multicast that an interface has changed.
     pub(crate) links_changed: Notify,
     pub(crate) commands: mpsc::UnboundedSender<Command>,

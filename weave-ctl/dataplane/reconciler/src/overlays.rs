@@ -1,7 +1,8 @@
 //! Overlays of this host: the fast path (VXLAN in the kernel), sleeve (userspace), or both. An overlay is available
 //! if it can be started.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use anyhow::bail;
@@ -22,6 +23,7 @@ use weave_overlay::sleeve::engine::{self, Engine};
 use weave_paths::PathInput;
 use weave_paths::forwarding::Tables;
 use weave_types::Now;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::name::ShortId;
 
 use crate::devices::bridge_config;
@@ -203,6 +205,16 @@ impl Overlays {
         Ok(())
     }
 
+    /// Sets the addresses that each host may use, if BPF programs forward the frames. Otherwise sleeve checks them.
+    pub(crate) fn set_allowed(&mut self, allowed: Option<Arc<AllowedAddresses>>) -> anyhow::Result<()> {
+        if self.is_bpf()
+            && let Some(datapath) = self.programs_mut()
+        {
+            datapath.set_allowed(allowed)?;
+        }
+        Ok(())
+    }
+
     /// Writes the short ID and the tables again, after a failure.
     pub(crate) fn write_again(&mut self) -> anyhow::Result<()> {
         self.set_short_id(self.short_id)?;
@@ -211,13 +223,15 @@ impl Overlays {
             .map_or(Ok(()), |tables| self.set_tables(tables))
     }
 
-    /// Sets the MAC addresses of this host's containers, which no other peer may claim.
-    pub(crate) fn set_container_macs(&mut self, macs: BTreeSet<Mac>) {
+    /// Sets the MAC addresses of this host's containers, which no other peer may claim. `by_address` also has those
+    /// that are not protected.
+    pub(crate) fn set_container_macs(&mut self, macs: BTreeSet<Mac>, by_address: BTreeMap<IpAddr, Mac>) {
         if let Ok(backend) = &mut self.fastdp {
             backend.set_container_macs(&macs);
         }
         if let Ok(sleeve) = &self.sleeve {
             sleeve.engine().set_container_macs(macs);
+            sleeve.engine().set_containers(by_address);
         }
     }
 
@@ -247,7 +261,7 @@ impl Overlays {
     }
 
     /// Lets NAT-T arrive at sleeve's port, in the family of `local`, or returns the reason why it cannot.
-    pub(crate) fn receive_esp(&self, local: std::net::IpAddr) -> Result<(), String> {
+    pub(crate) fn receive_esp(&self, local: IpAddr) -> Result<(), String> {
         let sleeve = self.sleeve.as_ref().map_err(String::clone)?;
         sleeve
             .engine_mut()

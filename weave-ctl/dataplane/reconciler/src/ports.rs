@@ -312,7 +312,9 @@ impl Ports {
         self.hairpin.extend(present.values().map(hairpin));
         let ports: Vec<PortInfo> = present.values().map(|link| info(link)).collect();
         let senders = ports.iter().filter_map(|port| checked(&host.config, port));
-        overlays.set_container_macs(senders.map(|sender| sender.mac).collect());
+        let all = ports.iter().filter_map(|port| port.sender.as_ref());
+        let by_address = all.flat_map(|sender| sender.addresses.iter().map(|address| (*address, sender.mac)));
+        overlays.set_container_macs(senders.map(|sender| sender.mac).collect(), by_address.collect());
         self.isolation.set_ports(bridge, &ports);
         if let Ok(datapath) = overlays.port_programs() {
             datapath.remove_stale_pins(|index| alive.contains(&index));

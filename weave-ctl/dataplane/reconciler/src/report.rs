@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use nix::time::ClockId;
 use weave_api_types::fastdp::{OpenVswitch, Refusal};
-use weave_api_types::{FastDatapath, Program, Report, Traffic, Underlay};
+use weave_api_types::{FastDatapath, Program, Report, Traffic, Unallowed, Underlay};
 use weave_common::{NextHop, ip_addr};
 use weave_linux::bridge::TAP;
 use weave_linux::mac_text;
@@ -18,6 +18,7 @@ use weave_overlay::{ovs, sleeve};
 use weave_paths::FASTDP;
 use weave_paths::sleeve::SLEEVE;
 use weave_types::Now;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
 use crate::Config;
@@ -128,6 +129,38 @@ pub(crate) fn refusals(node: &NodeReport, overlays: &Overlays, ports: &Ports) ->
     };
     let all = datapath.maps().refusals().unwrap_or_default();
     all.into_iter().filter_map(describe).collect()
+}
+
+/// Returns the latest address that each host has lacked, unless the host may use it by now.
+pub(crate) fn unallowed(
+    node: &NodeReport,
+    overlays: &Overlays,
+    allowed: &AllowedAddresses,
+) -> Vec<Unallowed> {
+    let mut all = overlays
+        .engine()
+        .map(|engine| engine.unallowed())
+        .unwrap_or_default();
+    if let Some((datapath, now)) = overlays.programs().zip(ClockId::CLOCK_MONOTONIC.now().ok()) {
+        for (id, refused) in datapath.maps().unallowed().unwrap_or_default() {
+            let age = Duration::from(now).saturating_sub(Duration::from_nanos(refused.time_ns));
+            all.extend(
+                node.short_ids
+                    .get(&id)
+                    .map(|host| (*host, ip_addr(refused.ip), age)),
+            );
+        }
+    }
+    all.retain(|(host, address, _)| !allowed.allows(*host, *address));
+    all.sort();
+    all.dedup_by_key(|(host, address, _)| (*host, *address));
+    let describe = |(host, address, age): (PeerName, _, Duration)| Unallowed {
+        host: host.to_string(),
+        address,
+        owner: allowed.owner(address).map(|owner| owner.to_string()),
+        seconds_ago: age.as_secs(),
+    };
+    all.into_iter().map(describe).collect()
 }
 
 /// Returns the packet counters of the overlays that work, by overlay.

@@ -160,7 +160,7 @@ impl Guarded {
             has_sleeve: overlays.sleeve.is_ok(),
             rekey_after: config.options.rekey_after.0,
             has_aes: has_aes_instructions(),
-            sleeve_enforces_mtu: overlays.open_vswitch().is_some(),
+            is_open_vswitch: overlays.open_vswitch().is_some(),
             mtu,
             inherited,
         };
@@ -181,6 +181,7 @@ impl Guarded {
             node: node.clone(),
             repairs: RepairLog::default(),
             listeners: Default::default(),
+            allowed: Default::default(),
             links_changed: Default::default(),
             commands: sender,
             backlog: 0.into(),

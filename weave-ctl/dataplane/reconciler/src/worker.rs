@@ -65,6 +65,8 @@ pub(crate) enum Command {
     Networks,
     /// As [`Self::Networks`], and answers whether the port with this interface index is isolated.
     Isolate(u32, oneshot::Sender<anyhow::Result<()>>),
+    /// Applies the latest addresses that each host may use. As a command, it precedes the tables and ports that need them.
+    Allowed,
     AddressUse(AddressUse),
     GiveUpLease(oneshot::Sender<anyhow::Result<()>>),
     Settle(oneshot::Sender<()>),
@@ -158,7 +160,7 @@ impl Worker {
                 command = commands.recv() => {
                     self.host.backlog.fetch_sub(1, Ordering::Relaxed);
                     // A command may depend on a change of an interface that its sender has just made.
-                    if !matches!(command, Some(Command::Kernel(_) | Command::Tables(_))) {
+                    if !matches!(command, Some(Command::Kernel(_) | Command::Tables(_) | Command::Allowed)) {
                         self.on_waiting_changes(&mut watcher).await?;
                     }
                     match command {
@@ -231,6 +233,10 @@ impl Worker {
                 let isolated = self.ports.isolation.confirm(host, &mut self.overlays, ifindex);
                 drop(answer.send(isolated));
             }
+            Command::Allowed => {
+                let allowed = host.allowed.borrow().clone();
+                return self.overlays.set_allowed(allowed);
+            }
             Command::AddressUse(allowed) => {
                 // Ports are closed first: a new lease must not let an address pass that the host has lost.
                 if self.ports.lease.set(allowed) {
@@ -248,12 +254,16 @@ impl Worker {
             Command::Report(report, answer) => {
                 let veth = self.devices.reason_for_veth(&host.config, &self.overlays);
                 let refusals = crate::report::refusals(&report, &self.overlays, &self.ports);
+                let allowed = host.allowed.borrow().clone();
+                let unallowed =
+                    allowed.map(|allowed| crate::report::unallowed(&report, &self.overlays, &allowed));
                 let mut report =
                     crate::report::complete(&report, (&host.config, now), &self.overlays, &self.routes, veth);
                 report.fast_datapath.get_or_insert_default().refusals = refusals;
                 if let Some(process) = &mut report.process {
                     process.problems.extend(self.failures.current());
                 }
+                report.unallowed = unallowed.unwrap_or_default();
                 report.rising_drops = self.drops.rising(now);
                 let _ = answer.send(report);
             }

@@ -141,6 +141,19 @@ pub struct RisingDrops {
     pub packets: u64,
 }
 
+/// Address that a host has used in vain, as it is neither in its part of the allocation range nor granted to it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Unallowed {
+    /// Peer name of the host.
+    pub host: String,
+    /// Source of a packet from that host, or destination of one for it.
+    pub address: std::net::IpAddr,
+    /// Peer name of the host that owns the address.
+    pub owner: Option<String>,
+    pub seconds_ago: u64,
+}
+
 /// Container or network that is not as its user expects, with a text for people.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Notice {

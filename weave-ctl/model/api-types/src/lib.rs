@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use fastdp::{FastDatapath, NextHop, Overlay, Program, Underlay, Xdp};
 pub use health::{
     Attempt, ClockSkew, Collision, IpamConflict, LostAddress, Notice, Process, Remote, Repairs, RisingDrops,
+    Unallowed,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -82,6 +83,9 @@ pub struct Report {
     /// Extension: kinds of dropped packets whose number keeps rising.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rising_drops: Vec<RisingDrops>,
+    /// Extension, with host keys: the latest address that each host has used without being allowed to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unallowed: Vec<Unallowed>,
     /// Extension: containers and networks that are not as their user expects.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub notices: BTreeSet<Notice>,

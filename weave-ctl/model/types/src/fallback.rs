@@ -31,6 +31,8 @@ pub enum Fallback {
     LinkLocal,
     #[error("fastdp cannot encrypt: {error}")]
     CannotEncrypt { error: String },
+    #[error("Open vSwitch cannot check addresses, which host keys require")]
+    CannotCheckAddresses,
     #[error("the fast path's route is slower, or loses more packets")]
     Outranked,
     #[error("the fast path carries packets of {mtu} bytes only, and sleeve longer ones")]

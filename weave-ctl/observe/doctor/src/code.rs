@@ -21,6 +21,7 @@ use serde::Serialize;
 #[strum(serialize_all = "kebab-case")]
 pub enum Code {
     AddressLost,
+    AddressRefused,
     AllOwnersUnreachable,
     AllocationPending,
     BehindNat,

@@ -7,7 +7,7 @@ use weave_api_types::fastdp::Refusal;
 use super::{Code, Finding, View, list, seconds};
 
 /// Time for which a dropped packet is reported, in seconds. keepalived announces its address only when it takes it over.
-const RECENT: u64 = 600;
+pub(super) const RECENT: u64 = 600;
 /// Maximum number of addresses that get a finding each.
 const MAX_DUPLICATES: usize = 20;
 

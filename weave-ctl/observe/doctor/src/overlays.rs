@@ -144,7 +144,10 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
     };
     let names = list(&Vec::from_iter(remotes.iter().map(describe)));
     let what = format!("traffic to {names} uses the slower overlay, sleeve: {reason}");
-    if matches!(reason, Fallback::CannotEncrypt { .. } | Fallback::NotOffered) {
+    if matches!(
+        reason,
+        Fallback::CannotEncrypt { .. } | Fallback::CannotCheckAddresses | Fallback::NotOffered
+    ) {
         return Finding::note(Code::OnSleeve, what)
             .shared_cause(reason.to_string())
             .why("the options or kernels of the two hosts allow no fast path between them");

@@ -1,9 +1,11 @@
 //! Checks of traffic that does not arrive, or arrives where it should not.
 
-use weave_api_types::{Notice, RisingDrops};
+use weave_api_types::{Notice, RisingDrops, Unallowed};
 use weave_common::Counters;
+use weave_types::address::IpNetwork;
 
-use super::{Code, Finding, View};
+use super::containers::RECENT;
+use super::{Code, Finding, View, seconds};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let report = view.report;
@@ -14,10 +16,37 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .run("start the target, or replace it with 'weave service bind'; 'weave service list' shows all of them")
     });
     let drops = report.rising_drops.iter().filter_map(dropped);
+    let recent = report.unallowed.iter().filter(|one| one.seconds_ago < RECENT);
     services
+        .chain(recent.map(|one| unallowed(view, one)))
         .chain(drops)
         .chain(report.notices.iter().map(noticed))
         .collect()
+}
+
+fn unallowed(view: &View<'_>, refused: &Unallowed) -> Finding {
+    let host = view.names.display(&refused.host);
+    let address = refused.address;
+    let ago = seconds(refused.seconds_ago);
+    let owner = refused.owner.as_ref().map(|owner| view.names.display(owner));
+    let owner = owner
+        .map(|owner| format!(", which belongs to {owner}"))
+        .unwrap_or_default();
+    let what = format!(
+        "{host} may not use the address {address}{owner}: such packets are dropped, the latest {ago} ago"
+    );
+    let grant = format!(
+        "weave grant {} --address {}",
+        view.names.argument(&refused.host),
+        IpNetwork::from(address)
+    );
+    Finding::warning(Code::AddressRefused, what)
+        .about([&refused.host])
+        .why("a host may use only its own part of the allocation range, and what an admin has granted it; other packets may be forged")
+        .run(format!(
+            "if that is intended, as for a floating address, on an admin: {grant}"
+        ))
+        .run("for a router, grant the whole subnet behind it instead")
 }
 
 fn dropped(drops: &RisingDrops) -> Option<Finding> {
@@ -47,6 +76,10 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
         "other_network" => {
             "find the container that sends to a network which it is not on: see docs/isolation.md"
         }
+        "unallowed_source" | "unallowed_destination" => {
+            "find the host that lacks a grant for the address: see docs/isolation.md"
+        }
+        "forged_origin" => "find the member that sends in the name of other hosts, and revoke it",
         "too_big" => "lower the MTU of the containers, or raise that of the network between the hosts",
         _ => "weave status connections, to see whether a peer is missing",
     };

@@ -45,6 +45,8 @@ enum Rows {
     Sleeve,
     /// The encrypted fast path as IP protocol 50
     Esp,
+    /// The same with host keys, which check the addresses of each packet
+    EspKeys,
     /// The encrypted fast path where protocol 50 is blocked
     NatT,
     /// ESP to a peer with a low short ID
@@ -121,6 +123,10 @@ fn print_rows(rows: Rows) -> Result<()> {
             both_links("sleeve with AES-GCM"),
         ),
         Rows::Esp => weave(encrypted(), "fastdp", both_links("ESP")),
+        Rows::EspKeys => {
+            let lab = Plan::mesh(2).without_firewall().build("count-keys")?;
+            launched(lab, "fastdp", both_links("ESP with host keys"))
+        }
         Rows::NatT => nat_t(),
         Rows::EspLowId => low_short_id(),
         Rows::EspNoOffload => {

@@ -64,6 +64,9 @@ impl Peer {
         if self.tcp().is_some_and(Connection::is_link_local) {
             return Some(Fallback::LinkLocal);
         }
+        if self.is_encrypted && host.checks_on_sleeve() {
+            return Some(Fallback::CannotCheckAddresses);
+        }
         let is_offered = self
             .sessions
             .current

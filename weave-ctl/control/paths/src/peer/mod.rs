@@ -291,7 +291,7 @@ impl Peer {
         };
         let mtu = fast_path.map_or(0, |path| path.mtu);
         // Frames that this host relays may be longer than those of its own containers.
-        let may_exceed = mtu == u32::from(host.mtu()) && !host.config.sleeve_enforces_mtu;
+        let may_exceed = mtu == u32::from(host.mtu()) && !host.config.is_open_vswitch;
         let sleeve = self.prober.in_use.sleeve;
         let session = self.sessions.current.as_ref();
         Adjacency {

@@ -199,6 +199,8 @@ pub struct Tables {
     /// Broadcast trees by origin (wire.md 4.4), including the tree of this host. If the BPF programs are in
     /// use, they serve the next hops on the fast path: see `FrameSource`.
     pub floods: HashMap<PeerName, FloodTree>,
+    /// Whether these are one tree, as in a partial mesh. Only then do hosts with keys pass on the floods of others.
+    pub shares_tree: bool,
 }
 
 /// Position of this host in the broadcast tree of one origin.

@@ -316,7 +316,7 @@ impl Neighbour {
             overlay: self.switch.overlay(),
             tries_fast_path: self.switch.fastdp().is_some(),
             fast_path: self.fast_path(local_mtu),
-            vxlan_limit: if config.sleeve_enforces_mtu {
+            vxlan_limit: if config.is_open_vswitch {
                 self.mtu(local_mtu)
             } else {
                 self.vxlan_limit(local_mtu).bytes

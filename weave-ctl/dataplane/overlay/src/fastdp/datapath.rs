@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use aya::Ebpf;
@@ -17,7 +18,9 @@ use weave_common::{
 };
 use weave_linux::{Mac, xfrm};
 use weave_types::Now;
+use weave_types::allowed::AllowedAddresses;
 
+use super::allowed::Allowed;
 use super::attach::{self, AttachError, Hook, Mode};
 use super::frame_log::FrameLog;
 use super::loader::{self, HostNat, LoadError};
@@ -67,6 +70,7 @@ pub struct Datapath {
     ebpf: Ebpf,
     frame_log: Option<FrameLog>,
     maps: Maps,
+    allowed: Allowed,
     mode: Mode,
     xdp: xdp::XdpPolicy,
     config: Config,
@@ -116,6 +120,7 @@ impl Datapath {
             bpf_dir: bpf_dir.to_owned(),
             ebpf: loaded.ebpf,
             frame_log: None,
+            allowed: Allowed::adopt(maps.allowed()),
             maps,
             mode: Mode::from_env(),
             xdp: wanted,
@@ -246,6 +251,28 @@ impl Datapath {
         wanted: &BTreeSet<NetworkId>,
     ) -> Result<(), DatapathError> {
         Ok(self.maps.set_memberships(ifindex, wanted)?)
+    }
+
+    /// Sets the addresses that each host may use; `None` without host keys. Until the first call, those of an earlier daemon hold.
+    ///
+    /// # Errors
+    /// If one of the BPF maps involved cannot be updated. Frames are checked all the same.
+    pub fn set_allowed(&mut self, addresses: Option<Arc<AllowedAddresses>>) -> Result<(), DatapathError> {
+        let is_checked = addresses.is_some();
+        self.allowed.set_addresses(addresses);
+        let written = self.write_allowed();
+        self.set_flag(Config::CHECKS_ADDRESSES, is_checked)?;
+        written
+    }
+
+    fn write_allowed(&mut self) -> Result<(), DatapathError> {
+        if !self.allowed.is_written
+            && let Some(prefixes) = self.allowed.prefixes()
+        {
+            self.maps.sync_allowed(prefixes)?;
+            self.allowed.is_written = true;
+        }
+        Ok(())
     }
 
     /// Attaches the program for netkit, if the port is such a device.
@@ -792,6 +819,13 @@ impl Backend for Datapath {
     /// addresses move to that ID. The addresses of removed peers are removed. The traffic counters of all
     /// these short IDs are reset.
     fn apply(&mut self, tables: &Tables) -> anyhow::Result<()> {
+        if let Some(name) = tables.own_name {
+            self.config.bridge_mac = name.to_bytes();
+            self.set_flag(Config::SHARES_TREE, tables.shares_tree)?;
+        }
+        // A short ID loses the addresses of its former peer before it leads to another one. Next hops are written in any case.
+        self.allowed.set_hosts(tables);
+        let allowed = self.write_allowed();
         if !tables.renumbered.is_empty() {
             self.move_macs(&tables.renumbered)?;
         }
@@ -801,12 +835,13 @@ impl Backend for Datapath {
         let renumbered = tables.renumbered.iter().flat_map(|(old, new)| [*old, *new]);
         for id in removed.iter().copied().chain(renumbered) {
             self.maps.reset_neighbour(id)?;
+            self.maps.forget_unallowed(id)?;
         }
         if !removed.is_empty() {
             self.maps
                 .remove_macs(|_, entry| !is_local(entry) && removed.contains(&entry.peer.into()))?;
         }
-        Ok(())
+        Ok(allowed?)
     }
 
     fn stop(&mut self) -> anyhow::Result<()> {

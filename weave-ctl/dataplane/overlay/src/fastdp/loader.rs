@@ -10,6 +10,7 @@ use aya::maps::lpm_trie::Key;
 use aya::programs::{Program, ProgramError, SchedClassifier, Xdp};
 use aya::{Ebpf, EbpfError, EbpfLoader};
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
+use weave_common::allowed::{self, MAX_PREFIXES};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
 use weave_common::networks::{MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
@@ -106,7 +107,7 @@ impl MapLayout {
 /// Entries of `MACS` and `OWNERS` for each container. Those of an ended one stay for a while, and IPv6 needs its own.
 const ENTRIES_PER_CONTAINER: u32 = 2;
 
-const MAPS: [MapLayout; 18] = [
+const MAPS: [MapLayout; 20] = [
     MapLayout::of::<u32, u64>("GENERATION", 1),
     MapLayout::of::<u32, u64>("LEASE", 1),
     MapLayout::of::<u32, Config>("CONFIG", 1),
@@ -120,6 +121,8 @@ const MAPS: [MapLayout; 18] = [
     MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
     MapLayout::of::<Key<Ipv6>, NetworkId>("SUBNETS", MAX_SUBNETS),
     MapLayout::of::<Member, u32>("MEMBERS", MAX_MEMBERS),
+    MapLayout::of::<Key<allowed::Key>, allowed::Entry>("ALLOWED", MAX_PREFIXES),
+    MapLayout::of::<u32, Refusal>("UNALLOWED", MAX_PEERS),
     MapLayout::for_containers::<Ipv6, Owner>("OWNERS"),
     MapLayout::of::<u32, Counters>("COUNTERS", 1),
     MapLayout::of::<u32, u32>("TRAFFIC", MAX_PEERS),
@@ -280,7 +283,7 @@ pub(crate) fn load_policy(bpf_dir: &Path, host_nat: HostNat) -> Result<Ebpf, Loa
     for unused in MAPS.iter().filter(|map| map.key != 0 && map.name != "SOURCES") {
         loader.map_max_entries(unused.name, 1);
     }
-    for unused in ["TX_CACHE", "RX_CACHE", "BYPASS_FLOWS"] {
+    for unused in ["TX_CACHE", "RX_CACHE", "ALLOWED_CACHE", "BYPASS_FLOWS"] {
         loader.map_max_entries(unused, 1);
     }
     // Filters of an earlier daemon keep their map, which may have another layout, until they are replaced.

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBuf};
+use weave_common::allowed::{self, MAX_PREFIXES};
 use weave_common::multicast::Listener;
 use weave_common::networks::{DEFAULT, Member, NOBODY, NetworkId};
 use weave_common::{
@@ -12,9 +13,13 @@ use weave_common::{
     NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
 };
 
+use super::allowed::Prefixes;
 use super::loader::pin_path;
 use super::networks::Subnets;
 use super::table::{Hash, Table, Trie};
+
+/// Number of entries of `ALLOWED` that a check for repairs reads on average. Each takes two system calls.
+const PREFIXES_PER_CHECK: usize = 256;
 
 /// Handles of the pinned maps.
 pub struct Maps {
@@ -39,6 +44,10 @@ pub struct Maps {
     pub(super) limited: Table<u32, u32>,
     subnets: Trie<Ipv6, NetworkId>,
     members: Table<Member, u32>,
+    allowed: Trie<allowed::Key, allowed::Entry>,
+    /// Number of checks for repairs since `allowed` was last read.
+    skipped_checks: usize,
+    unallowed: Hash<u32, Refusal>,
     owners: Hash<Ipv6, Owner>,
     counters: PerCpuArray<MapData, Counters>,
     neighbours: PerCpuArray<MapData, NeighbourTraffic>,
@@ -107,6 +116,8 @@ impl Maps {
     pub fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
         let mut subnets = Trie::open(bpf_dir, "SUBNETS")?;
         subnets.reread()?;
+        let mut allowed = Trie::open(bpf_dir, "ALLOWED")?;
+        allowed.reread()?;
         Ok(Self {
             generation: open(bpf_dir, "GENERATION")?,
             last_generation: UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64,
@@ -124,6 +135,9 @@ impl Maps {
             limited: Table::open(bpf_dir, "LIMITED")?,
             subnets,
             members: Table::open(bpf_dir, "MEMBERS")?,
+            allowed,
+            skipped_checks: 0,
+            unallowed: Hash::open(bpf_dir, "UNALLOWED")?,
             owners: Hash::open(bpf_dir, "OWNERS")?,
             counters: open(bpf_dir, "COUNTERS")?,
             neighbours: open(bpf_dir, "NEIGHBOURS")?,
@@ -305,9 +319,49 @@ impl Maps {
         self.refused.entries()
     }
 
+    /// Returns the addresses that each host may use, as last written.
+    pub(super) fn allowed(&self) -> &Prefixes {
+        self.allowed.written()
+    }
+
+    /// Replaces the addresses that each host may use. Writes come before deletions, so that an address is never missing while
+    /// its prefix is divided.
+    pub(super) fn sync_allowed(&mut self, wanted: Prefixes) -> Result<(), MapsError> {
+        self.change(|maps| {
+            // If the map is full, the deletions make room, and `replace` writes the rest.
+            let _ = wanted
+                .iter()
+                .try_for_each(|(key, entry)| maps.allowed.set(*key, Some(*entry)));
+            maps.allowed.replace(wanted, |_| true)
+        })
+    }
+
+    /// Returns the latest address that each host has lacked, by short ID.
+    ///
+    /// # Errors
+    /// If the kernel refuses to read the map.
+    pub fn unallowed(&self) -> Result<Vec<(u32, Refusal)>, MapsError> {
+        self.unallowed.entries()
+    }
+
+    /// Forgets the address that a short ID has lacked, so that the next peer with this ID is not blamed.
+    pub(super) fn forget_unallowed(&mut self, short_id: u32) -> Result<(), MapsError> {
+        self.unallowed.set(short_id, None)
+    }
+
+    /// Repairs `ALLOWED`, the less often the larger it is. Returns whether there was anything to repair.
+    fn repair_allowed(&mut self) -> Result<bool, MapsError> {
+        self.skipped_checks += 1;
+        if self.skipped_checks * PREFIXES_PER_CHECK < self.allowed.written().len() {
+            return Ok(false);
+        }
+        self.skipped_checks = 0;
+        self.allowed.repair()
+    }
+
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
     /// entries by map.
-    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 10], MapsError> {
+    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 11], MapsError> {
         self.change(|maps| {
             if let Some(config) = maps.written_config
                 && maps.is_config_changed()?
@@ -324,6 +378,7 @@ impl Maps {
                 ("LIMITED", maps.limited.take_repaired()?),
                 ("SUBNETS", usize::from(maps.subnets.repair()?)),
                 ("MEMBERS", maps.members.take_repaired()?),
+                ("ALLOWED", usize::from(maps.repair_allowed()?)),
                 ("MACS", maps.repair_macs()?),
             ])
         })
@@ -384,7 +439,7 @@ impl Maps {
     ///
     /// # Errors
     /// If the kernel refuses to read one of the maps.
-    pub fn usage(&self) -> Result<[MapUsage; 7], MapsError> {
+    pub fn usage(&self) -> Result<[MapUsage; 8], MapsError> {
         let usage = |name, entries, capacity: u32| MapUsage {
             name,
             entries,
@@ -398,6 +453,7 @@ impl Maps {
             usage("FLOODS", self.floods.entries()?.len(), MAX_PEERS),
             usage("SENDERS", self.senders.entries()?.len(), MAX_PEERS),
             usage("SOURCES", self.sources.entries()?.len(), MAX_SOURCES),
+            usage("ALLOWED", self.allowed.written().len(), MAX_PREFIXES),
             usage("OWNERS", self.owners.entries()?.len(), self.owners.capacity()),
         ])
     }

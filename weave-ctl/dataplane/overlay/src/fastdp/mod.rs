@@ -28,6 +28,7 @@
 //! and for sleeve; the kernel's VXLAN device follows it by itself. The ECN field is read from each packet, not from
 //! the flow cache.
 
+mod allowed;
 pub mod attach;
 pub mod datapath;
 pub mod esp;

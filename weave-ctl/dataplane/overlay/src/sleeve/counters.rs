@@ -89,6 +89,14 @@ counters! {
     /// Broadcast frames received from a neighbour that is not upstream in the spanning tree. Delivered to this host
     /// only.
     flood_astray,
+    /// Copies of floods not sent, as their network is outside the neighbour's scope.
+    flood_hidden,
+    /// Floods that another host has passed on, but that are not for this one, or not from an address of their origin.
+    flood_filtered,
+    /// Frames sent from an address that this host may not use, so that other peers drop them.
+    sent_unallowed,
+    /// Frames delivered to the container with the destination IP address, although they were for another MAC address.
+    readdressed,
     /// Frames that have waited for the path to their peer.
     held,
     /// Frames split into IP fragments by the worker threads.
@@ -109,6 +117,12 @@ counters! {
     drop_bad_source_mac,
     /// Dropped: another peer used the MAC address of a container on this host.
     drop_spoofed_mac,
+    /// Dropped: the sending host may not use the source address.
+    drop_unallowed_source,
+    /// Dropped: no host may use the destination address, or a unicast packet has a group MAC address.
+    drop_unallowed_destination,
+    /// Dropped: a host has sent it in the name of another one.
+    drop_forged_origin,
     /// Dropped: no route to the destination peer.
     drop_no_route,
     /// Dropped: the path to the destination peer took too long to open, or too many frames waited for it.

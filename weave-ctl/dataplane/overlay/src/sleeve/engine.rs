@@ -1,7 +1,7 @@
 //! Engine of sleeve: starts and stops the worker threads that move frames between the TAP and UDP, and
 //! carries out the requests of the daemon's event loop.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, PipeReader, PipeWriter};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use weave_paths::SessionId;
 use weave_types::Now;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
 use super::counters::{Counters, ThreadCounters, Traffic};
@@ -140,6 +141,7 @@ impl Engine {
             divert: Arc::default(),
             on_demand: Arc::default(),
             held: Arc::default(),
+            refusals: Arc::default(),
             start: Instant::now(),
         };
         let mut engine = Self {
@@ -346,6 +348,22 @@ impl Engine {
         self.published.change(|snapshot| snapshot.groups = groups);
     }
 
+    /// Sets the addresses that each host may use; `None` without host keys.
+    pub fn set_allowed(&self, allowed: Option<Arc<AllowedAddresses>>) {
+        self.published.change(|snapshot| snapshot.allowed = allowed);
+    }
+
+    /// Returns the latest address that each host has lacked in the threads' checks, with the time since then.
+    #[must_use]
+    pub fn unallowed(&self) -> Vec<(PeerName, IpAddr, Duration)> {
+        let refusals = self.context.refusals.lock();
+        let now = self.context.now();
+        let aged = refusals
+            .iter()
+            .map(|(host, (address, at))| (*host, *address, now.saturating_sub(*at)));
+        aged.collect()
+    }
+
     /// Sends a special frame at once. Must be called in the engine's network namespace. A frame too long for
     /// the path is reported as `PathEvent::TooBig`, and is not an error.
     ///
@@ -466,8 +484,24 @@ impl Engine {
         self.macs.set_container_macs(macs);
     }
 
-    /// Removes the MAC addresses of a peer.
+    /// Sets the MAC address of the container on this host that has each IP address. Those of containers that have left are
+    /// forgotten, as they may turn up on another host.
+    pub fn set_containers(&self, containers: BTreeMap<IpAddr, Mac>) {
+        let earlier = Arc::clone(&self.published.get().containers);
+        if *earlier == containers {
+            return;
+        }
+        let present = BTreeSet::from_iter(containers.values());
+        for mac in earlier.values().filter(|mac| !present.contains(mac)) {
+            self.macs.remove_local(*mac);
+        }
+        self.published
+            .change(|snapshot| snapshot.containers = Arc::new(containers));
+    }
+
+    /// Removes the MAC addresses of a peer, and the address that it has lacked.
     pub fn forget_peer(&self, name: PeerName) {
+        self.context.refusals.lock().remove(&name);
         self.macs.remove_peer(name);
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of complete sleeve engines in network namespaces. The TAP is an ordinary interface with an IP address.
 #![allow(clippy::unwrap_used)]
 
+mod allowed;
 mod on_demand;
 mod probes;
 

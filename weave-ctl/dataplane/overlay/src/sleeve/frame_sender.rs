@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError};
 
 use weave_common::{ip_addr, multicast};
 
+use super::allowed;
 use super::coalesce::{Sink, write_single};
 use super::fragment::{self, Kind};
 use super::icmp::{self, IPV6_MIN_MTU};
@@ -57,7 +58,7 @@ fn handling(kind: Kind, len: usize, limits: Limits, flooded: bool) -> Handling {
 }
 
 /// Returns whether a frame has a broadcast or multicast address.
-fn is_for_group(frame: &[u8]) -> bool {
+pub(crate) fn is_for_group(frame: &[u8]) -> bool {
     frame.first().is_some_and(|byte| byte & 1 != 0)
 }
 
@@ -161,6 +162,9 @@ impl FrameSender {
             return;
         };
         let group = multicast::group(frames.head()).map(ip_addr);
+        // A neighbour that passes floods on needs all of them.
+        let scopes = snapshot.allowed.as_ref().filter(|_| !snapshot.tables.shares_tree);
+        let scopes = scopes.map(|allowed| (allowed, ip_addr(allowed::parse(frames.head()).source())));
         for (neighbour, next_hop) in &tree.hops {
             // If there is a fast path, it has already sent the copies for its own next hops.
             let in_userspace =
@@ -173,6 +177,10 @@ impl FrameSender {
                         .is_some_and(|needed| !needed.contains(&group))
                 }) {
                     self.context.counters.multicast_spared.count();
+                    continue;
+                }
+                if scopes.is_some_and(|(allowed, source)| allowed.is_hidden(*neighbour, source)) {
+                    self.context.counters.flood_hidden.count();
                     continue;
                 }
                 self.context.counters.flood_copies.count();

@@ -7,13 +7,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use quinn_udp::RecvMeta;
-use weave_common::LEAF_TAG;
+use weave_common::allowed::{Authority, Packet};
 use weave_common::ecn::may_mark;
+use weave_common::{LEAF_TAG, RELAYED_TAG, ip_addr};
 use weave_types::name::PeerName;
 
-use super::coalesce::Coalescer;
-use super::frame_sender::{Delivery, FrameSender};
-use super::macs::{Location, Macs, Spoofed};
+use super::allowed::{self, Checker, LookupCache};
+use super::coalesce::{Coalescer, write_single};
+use super::frame_sender::{Delivery, FrameSender, is_for_group};
+use super::macs::{Mac, Macs, Spoofed};
 use super::outgoing::macs;
 use super::packet::{self, Kind, NAME_LEN, Record, SEALED_OVERHEAD};
 use super::reassembly::{Content, Fragment, Reassembler};
@@ -72,9 +74,10 @@ struct BatchCache {
     connection: Option<Arc<Connection>>,
     /// Known source peer, with its VLAN tag on the TAP.
     known: Option<(PeerName, Option<u16>)>,
-    learnt: Option<([u8; 6], PeerName)>,
+    learnt: Option<(Mac, PeerName, Authority)>,
     /// Destination MAC address known to be on this host.
-    local: Option<[u8; 6]>,
+    local: Option<Mac>,
+    allowed: LookupCache,
 }
 
 /// Returns whether the broadcast tree of `src` reaches this host over `connection`. Broadcasts that arrive on other
@@ -263,6 +266,10 @@ impl Incoming {
             };
         }
         connection.peer.frames.count_received(1);
+        let is_relayed = snapshot.allowed.is_some() && src != connection.remote;
+        if is_relayed && !(snapshot.tables.shares_tree && dst == context.own_name && is_for_group(frame)) {
+            return counters.drop_forged_origin.count();
+        }
         let tag = match self.batch.known {
             Some((known, tag)) if known == src => tag,
             _ => {
@@ -282,6 +289,13 @@ impl Incoming {
                 tag
             }
         };
+        let flag = match context.source {
+            FrameSource::Bpf if is_relayed => RELAYED_TAG,
+            // Open vSwitch would pass on a frame for an unknown MAC address.
+            FrameSource::Ovs if snapshot.allowed.is_some() && !is_for_group(frame) => OVS_LEAF_TAG,
+            _ => 0,
+        };
+        let tag = tag.map(|tag| tag | flag);
         if dst == context.own_name {
             self.deliver(snapshot, connection, src, tag, frame, buffer);
         } else {
@@ -409,33 +423,33 @@ impl Incoming {
         let Some((dst_mac, src_mac)) = macs(frame) else {
             return;
         };
-        let bridge = context.source == FrameSource::Bridge;
         if src_mac == [0; 6] || src_mac[0] & 1 != 0 {
             return context.counters.drop_bad_source_mac.count();
         }
-        // If the frame gets a VLAN tag, the fast path learns the source address instead.
-        if tag.is_none() && self.batch.learnt != Some((src_mac, src)) {
-            match self.macs.learn_remote(src_mac, src, context.now()) {
-                Ok(Some(_)) => context.counters.moved.count(),
-                Ok(None) => {}
-                Err(Spoofed) => return context.counters.drop_spoofed_mac.count(),
+        // If the frame gets a VLAN tag, the fast path learns the source address instead. BPF also checks the frame.
+        let is_left_to_bpf = tag.is_some() && context.source == FrameSource::Bpf;
+        let allowed = snapshot.allowed.as_deref().filter(|_| !is_left_to_bpf);
+        let checked = allowed.map(|allowed| (allowed, allowed::parse(frame)));
+        let authority = checked
+            .as_ref()
+            .map_or(Some(Authority::Unchecked), |(allowed, packet)| {
+                let checker = Checker {
+                    allowed,
+                    context,
+                    cache: &self.batch.allowed,
+                };
+                checker.admit(packet, src, src != connection.remote)
+            });
+        // A flood that is not for this host may be for those behind it, which check it themselves.
+        if let Some(authority) = authority {
+            if (tag.is_none() || checked.is_some()) && !self.learn(src_mac, src, authority) {
+                return;
             }
-            self.batch.learnt = Some((src_mac, src));
+            let holder = checked.and_then(|(_, packet)| self.local_holder(snapshot, &packet, dst_mac));
+            self.inject(snapshot, src, tag, holder, frame, buffer);
         }
-        let to_this_host = PeerPair {
-            src,
-            dst: context.own_name,
-        };
-        if !self.sender.handle_oversized(snapshot, to_this_host, frame, tag) {
-            let start = frame.as_ptr().addr().wrapping_sub(buffer.as_ptr().addr());
-            let range = start..start.wrapping_add(frame.len());
-            self.coalescer.push(buffer, range, tag, &mut self.sender);
-        }
-        if !bridge || self.batch.local == Some(dst_mac) {
-            return;
-        }
-        if self.macs.lookup(dst_mac) == Some(Location::Local) {
-            self.batch.local = Some(dst_mac);
+        let is_checked_unicast = snapshot.allowed.is_some() && dst_mac[0] & 1 == 0;
+        if self.sender.context.source != FrameSource::Bridge || is_checked_unicast || self.is_local(dst_mac) {
             return;
         }
         if !on_tree(snapshot, connection, src) {
@@ -446,5 +460,66 @@ impl Incoming {
             dst: connection.remote,
         };
         self.sender.flood(snapshot, peers, &Frames::single(frame));
+    }
+
+    /// Learns that a MAC address is at the peer `src`. Returns `false`, and counts a drop, if it belongs to this host.
+    fn learn(&mut self, mac: Mac, src: PeerName, authority: Authority) -> bool {
+        if self.batch.learnt == Some((mac, src, authority)) {
+            return true;
+        }
+        let context = &self.sender.context;
+        match self.macs.learn_remote(mac, src, authority, context.now()) {
+            Ok(Some(_)) => context.counters.moved.count(),
+            Ok(None) => {}
+            Err(Spoofed) => {
+                context.counters.drop_spoofed_mac.count();
+                return false;
+            }
+        }
+        self.batch.learnt = Some((mac, src, authority));
+        true
+    }
+
+    fn is_local(&mut self, mac: Mac) -> bool {
+        let is_local = self.batch.local == Some(mac) || self.macs.is_local(mac);
+        if is_local {
+            self.batch.local = Some(mac);
+        }
+        is_local
+    }
+
+    /// Returns the MAC address of the container that has a packet's destination address, if the packet is for a MAC address that
+    /// is not on this host. The sender's neighbour cache may be stale or poisoned.
+    fn local_holder(&mut self, snapshot: &Snapshot, packet: &Packet, dst_mac: Mac) -> Option<Mac> {
+        let ip = packet.addressee().filter(|_| !self.is_local(dst_mac))?;
+        let holder = snapshot.containers.get(&ip_addr(ip));
+        holder.copied().filter(|holder| *holder != dst_mac)
+    }
+
+    /// Writes a frame of the peer `src` to the TAP. `holder` replaces its destination MAC address.
+    fn inject(
+        &mut self,
+        snapshot: &Snapshot,
+        src: PeerName,
+        tag: Option<u16>,
+        holder: Option<Mac>,
+        frame: &[u8],
+        buffer: &[u8],
+    ) {
+        let dst = self.sender.context.own_name;
+        if self
+            .sender
+            .handle_oversized(snapshot, PeerPair { src, dst }, frame, tag)
+        {
+            return;
+        }
+        if let Some(holder) = holder {
+            self.sender.context.counters.readdressed.count();
+            let frame = [&holder, frame.get(holder.len()..).unwrap_or_default()].concat();
+            return write_single(&frame, 0, tag, &mut self.sender);
+        }
+        let start = frame.as_ptr().addr().wrapping_sub(buffer.as_ptr().addr());
+        let range = start..start.wrapping_add(frame.len());
+        self.coalescer.push(buffer, range, tag, &mut self.sender);
     }
 }

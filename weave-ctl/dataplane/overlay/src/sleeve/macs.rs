@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
+use weave_common::allowed::Authority;
 use weave_common::{MAX_MACS, MacEntry};
 use weave_types::Now;
 use weave_types::name::PeerName;
@@ -33,6 +34,8 @@ pub(crate) enum Location {
 struct Entry {
     location: Location,
     last_seen: Now,
+    /// See [`MacEntry::GRANTED`].
+    is_granted: bool,
 }
 
 type Shard = HashMap<Mac, Entry>;
@@ -57,7 +60,9 @@ impl Macs {
     /// The address becomes local at once (wire.md 12.8): the daemon never reads back its own frames, so every frame
     /// from the bridge was sent on this host.
     pub(crate) fn learn_local(&self, mac: Mac, now: Now) -> Option<Location> {
-        self.learn(mac, Location::Local, now).ok().flatten()
+        self.learn(mac, Location::Local, Authority::Unchecked, now)
+            .ok()
+            .flatten()
     }
 
     /// Learns the source address of a frame that `peer` has captured and sent to this host. Returns the
@@ -65,15 +70,16 @@ impl Macs {
     ///
     /// # Errors
     ///
-    /// Returns [`Spoofed`], and learns nothing, if the address belongs to a container on this host. Other
-    /// addresses seen on this host may move.
+    /// Returns [`Spoofed`], and learns nothing, if the address belongs to a container on this host.
+    /// `authority` decides whether other addresses move.
     pub(crate) fn learn_remote(
         &self,
         mac: Mac,
         peer: PeerName,
+        authority: Authority,
         now: Now,
     ) -> Result<Option<Location>, Spoofed> {
-        self.learn(mac, Location::Peer(peer), now)
+        self.learn(mac, Location::Peer(peer), authority, now)
     }
 
     /// Sets the addresses of containers' interfaces on this host, and forgets entries that place them at another peer.
@@ -106,9 +112,26 @@ impl Macs {
         self.read(mac).get(&mac).map(|entry| entry.location)
     }
 
+    /// Returns whether an address was last seen on this host.
+    #[must_use]
+    pub(crate) fn is_local(&self, mac: Mac) -> bool {
+        self.lookup(mac) == Some(Location::Local)
+    }
+
     /// Removes addresses not seen for ten minutes. To be called about once a minute.
     pub(crate) fn sweep(&self, now: Now) {
         self.retain(|entry| now.saturating_sub(entry.last_seen) < MAX_AGE);
+    }
+
+    /// Removes an address that was last seen on this host.
+    pub(crate) fn remove_local(&self, mac: Mac) {
+        let mut shard = self.write(mac);
+        if shard
+            .get(&mac)
+            .is_some_and(|entry| entry.location == Location::Local)
+        {
+            shard.remove(&mac);
+        }
     }
 
     /// Removes the addresses of a peer that has left.
@@ -133,13 +156,30 @@ impl Macs {
         list
     }
 
-    fn learn(&self, mac: Mac, location: Location, now: Now) -> Result<Option<Location>, Spoofed> {
+    fn learn(
+        &self,
+        mac: Mac,
+        location: Location,
+        authority: Authority,
+        now: Now,
+    ) -> Result<Option<Location>, Spoofed> {
         if mac[0] & 1 != 0 || mac == [0; 6] {
             return Ok(None);
         }
         let known = self.read(mac).get(&mac).copied();
-        if known.is_some_and(|e| e.location == location && now.saturating_sub(e.last_seen) < REFRESH) {
-            return Ok(None);
+        let mut is_granted = authority == Authority::Granted;
+        match known {
+            Some(known) if known.location == location => {
+                is_granted |= known.is_granted;
+                if is_granted == known.is_granted && now.saturating_sub(known.last_seen) < REFRESH {
+                    return Ok(None);
+                }
+            }
+            Some(known) if known.location == Location::Local && !authority.takes_local() => {
+                return Err(Spoofed);
+            }
+            Some(known) if !authority.takes_remote(known.is_granted) => return Ok(None),
+            _ => {}
         }
         if location != Location::Local && self.container_macs().contains(&mac) {
             return Err(Spoofed);
@@ -148,6 +188,7 @@ impl Macs {
         let entry = Entry {
             location,
             last_seen: now,
+            is_granted,
         };
         if let Some(known) = shard.get_mut(&mac) {
             let before = std::mem::replace(known, entry).location;
@@ -183,6 +224,8 @@ impl Macs {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use weave_common::allowed::Authority::Unchecked;
+
     use super::*;
 
     const MAC: Mac = [2, 0, 0, 0, 0, 1];
@@ -199,12 +242,15 @@ mod tests {
     fn a_moved_address_is_updated_at_once() {
         let macs = Macs::default();
         assert_eq!(macs.lookup(MAC), None);
-        assert_eq!(macs.learn_remote(MAC, peer(1), at(0)), Ok(None));
+        assert_eq!(macs.learn_remote(MAC, peer(1), Unchecked, at(0)), Ok(None));
         assert_eq!(macs.lookup(MAC), Some(Location::Peer(peer(1))));
         assert_eq!(macs.learn_local(MAC, at(1)), Some(Location::Peer(peer(1))));
         assert_eq!(macs.lookup(MAC), Some(Location::Local));
         assert_eq!(macs.learn_local(MAC, at(2)), None);
-        assert_eq!(macs.learn_remote(MAC, peer(2), at(3)), Ok(Some(Location::Local)));
+        assert_eq!(
+            macs.learn_remote(MAC, peer(2), Unchecked, at(3)),
+            Ok(Some(Location::Local))
+        );
         assert_eq!(macs.lookup(MAC), Some(Location::Peer(peer(2))));
     }
 
@@ -212,16 +258,19 @@ mod tests {
     fn a_peer_cannot_take_over_the_address_of_a_local_container() {
         let macs = Macs::default();
         // The address was learnt before the container's interface was known.
-        macs.learn_remote(MAC, peer(1), at(0)).unwrap();
+        macs.learn_remote(MAC, peer(1), Unchecked, at(0)).unwrap();
         macs.set_container_macs([MAC].into());
-        assert_eq!(macs.learn_remote(MAC, peer(1), at(1)), Err(Spoofed));
+        assert_eq!(macs.learn_remote(MAC, peer(1), Unchecked, at(1)), Err(Spoofed));
         assert_eq!(macs.lookup(MAC), None);
         macs.learn_local(MAC, at(2));
-        assert_eq!(macs.learn_remote(MAC, peer(1), at(3)), Err(Spoofed));
+        assert_eq!(macs.learn_remote(MAC, peer(1), Unchecked, at(3)), Err(Spoofed));
         assert_eq!(macs.lookup(MAC), Some(Location::Local));
         // The container is gone, and may have moved to another host.
         macs.set_container_macs(BTreeSet::new());
-        assert_eq!(macs.learn_remote(MAC, peer(1), at(4)), Ok(Some(Location::Local)));
+        assert_eq!(
+            macs.learn_remote(MAC, peer(1), Unchecked, at(4)),
+            Ok(Some(Location::Local))
+        );
     }
 
     #[test]
@@ -245,8 +294,8 @@ mod tests {
     fn the_addresses_of_a_removed_peer_are_removed() {
         let macs = Macs::default();
         let other = [2, 0, 0, 0, 0, 2];
-        macs.learn_remote(MAC, peer(1), at(0)).unwrap();
-        macs.learn_remote(other, peer(2), at(0)).unwrap();
+        macs.learn_remote(MAC, peer(1), Unchecked, at(0)).unwrap();
+        macs.learn_remote(other, peer(2), Unchecked, at(0)).unwrap();
         macs.remove_peer(peer(1));
         assert_eq!(macs.list(), [(other, Location::Peer(peer(2)), at(0))]);
     }
@@ -265,7 +314,8 @@ mod tests {
         let macs = Macs::default();
         for number in 0..100_000u32 {
             let [a, b, c, d] = number.to_be_bytes();
-            macs.learn_remote([2, 0, a, b, c, d], peer(1), at(0)).unwrap();
+            macs.learn_remote([2, 0, a, b, c, d], peer(1), Unchecked, at(0))
+                .unwrap();
         }
         assert!(macs.list().len() <= MAX_MACS as usize);
         assert!(

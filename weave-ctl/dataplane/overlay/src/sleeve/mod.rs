@@ -36,6 +36,7 @@
 //! Packets are also relayed between the overlays: from VXLAN to sleeve by the BPF programs and the TAP, from sleeve
 //! to VXLAN by sleeve's threads, which write the VXLAN header.
 
+mod allowed;
 mod checksum;
 pub(crate) mod cipher;
 mod coalesce;

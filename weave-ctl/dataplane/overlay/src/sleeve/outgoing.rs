@@ -6,8 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_common::SleevePrefix;
+use weave_common::allowed::Route;
 use weave_types::Now;
+use weave_types::name::PeerName;
 
+use super::allowed::{self, Checker, LookupCache};
 use super::frame_sender::FrameSender;
 use super::macs::{Location, Macs};
 use super::segment::{Frames, VnetHeader};
@@ -127,10 +130,40 @@ impl Outgoing {
             return self.sender.context.counters.drop_unknown_peer.count();
         };
         let peers = PeerPair { src, dst };
-        if dst == own_name {
+        if self.sender.context.source == FrameSource::Ovs && snapshot.allowed.is_some() && src == own_name {
+            // Open vSwitch lets any peer take a MAC address, so its choice comes last.
+            let learnt = macs(frames.head()).and_then(|(dst_mac, _)| self.macs.lookup(dst_mac));
+            let by_mac = match learnt {
+                Some(Location::Peer(peer)) => Some(peer),
+                _ => (dst != own_name).then_some(dst),
+            };
+            self.send_checked(snapshot, by_mac, frames);
+        } else if dst == own_name {
             self.sender.flood(snapshot, peers, frames);
         } else {
             self.unicast(snapshot, peers, frames);
+        }
+    }
+
+    /// Sends frames of this host to the peer `by_mac`, or else to all. With host keys, their destination address decides.
+    fn send_checked(&mut self, snapshot: &Snapshot, by_mac: Option<PeerName>, frames: &Frames<'_>) {
+        let context = &self.sender.context;
+        let src = context.own_name;
+        let route = snapshot.allowed.as_deref().map_or(Route::ByMac, |allowed| {
+            let checker = Checker {
+                allowed,
+                context,
+                cache: &LookupCache::default(),
+            };
+            checker.route(&allowed::parse(frames.head()), by_mac)
+        });
+        match (route, by_mac) {
+            (Route::Refused, _) => {}
+            (Route::To(dst), _) if dst == src => context.counters.drop_local_destination.count(),
+            (Route::To(dst), _) | (Route::ByMac, Some(dst)) => {
+                self.unicast(snapshot, PeerPair { src, dst }, frames)
+            }
+            (Route::ByMac, None) => self.sender.flood(snapshot, PeerPair { src, dst: src }, frames),
         }
     }
 
@@ -146,7 +179,6 @@ impl Outgoing {
     /// locally").
     fn send_by_mac(&mut self, snapshot: &Snapshot, frames: &Frames<'_>) {
         let counters = &self.sender.context.counters;
-        let own_name = self.sender.context.own_name;
         let Some((dst_mac, src_mac)) = macs(frames.head()) else {
             return counters.drop_malformed_capture.count();
         };
@@ -162,15 +194,8 @@ impl Outgoing {
         }
         match self.macs.lookup(dst_mac) {
             Some(Location::Local) => counters.drop_local_destination.count(),
-            Some(Location::Peer(dst)) => self.unicast(snapshot, PeerPair { src: own_name, dst }, frames),
-            None => self.sender.flood(
-                snapshot,
-                PeerPair {
-                    src: own_name,
-                    dst: own_name,
-                },
-                frames,
-            ),
+            Some(Location::Peer(dst)) => self.send_checked(snapshot, Some(dst), frames),
+            None => self.send_checked(snapshot, None, frames),
         }
     }
 }

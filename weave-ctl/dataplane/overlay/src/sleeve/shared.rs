@@ -8,6 +8,7 @@ use weave_paths::SessionId;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
+use super::allowed::Refusals;
 use super::counters::ThreadCounters;
 use super::held::Held;
 use super::packet::Df;
@@ -53,6 +54,8 @@ pub(crate) struct ThreadContext {
     pub(crate) on_demand: Arc<OnceLock<OnDemand>>,
     /// Frames of all threads that wait for a path.
     pub(crate) held: Arc<Mutex<Held>>,
+    /// Refusals of all threads.
+    pub(crate) refusals: Arc<Refusals>,
     /// Start time of the engine.
     pub(crate) start: Instant,
 }

@@ -9,8 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use weave_paths::SessionId;
 use weave_types::Now;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
+use super::macs::Mac;
 use super::packet::{self, Df};
 use super::peer::Peer;
 use super::seal::{Opener, Sealer};
@@ -162,6 +164,10 @@ pub(crate) struct Snapshot {
     pub(crate) tables: Arc<Tables>,
     /// Multicast groups that each neighbour needs. Those that are not listed need all.
     pub(crate) groups: Arc<BTreeMap<PeerName, BTreeSet<IpAddr>>>,
+    /// Addresses that each host may use; `None` without host keys.
+    pub(crate) allowed: Option<Arc<AllowedAddresses>>,
+    /// MAC address of the container on this host that has each IP address.
+    pub(crate) containers: Arc<BTreeMap<IpAddr, Mac>>,
 }
 
 impl Snapshot {

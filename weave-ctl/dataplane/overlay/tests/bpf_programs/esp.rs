@@ -7,7 +7,7 @@ use super::*;
 
 impl Fixture {
     /// Runs both programs as the kernel does, and returns the last verdict and the frame.
-    fn decrypted(&mut self, packet: &[u8]) -> (u32, Vec<u8>) {
+    pub(crate) fn decrypted(&mut self, packet: &[u8]) -> (u32, Vec<u8>) {
         /// Bytes of `cb` in `struct __sk_buff`.
         const CB: std::ops::Range<usize> = 48..68;
         let mut context = [0; 192];

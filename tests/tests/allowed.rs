@@ -1,0 +1,170 @@
+//! Allowed addresses: with host keys, a member neither uses nor diverts the addresses of other hosts.
+
+use std::net::{Ipv4Addr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use weave_tests::lab::{Host, Lab, Options, Plan, netns};
+use weave_tests::packets::{self, Sender, TAG};
+use weave_tests::process::{LIMIT, wait_for};
+
+use crate::sources::wait_doctor;
+
+const IPV4: u16 = 0x0800;
+const ARP: u16 = 0x0806;
+const PORT: u16 = 9000;
+
+fn mac_text(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+fn wait_refused(host: &Host) -> Result<()> {
+    wait_for("the refusal", LIMIT, || {
+        let report = host.report()?;
+        let by_bpf = report.fast_datapath.map(|fast| fast.counters);
+        let mut all = by_bpf
+            .into_iter()
+            .chain(report.sleeve.map(|sleeve| sleeve.counters));
+        Ok(all
+            .any(|counters| counters.get("drop_unallowed_source") > Some(&0))
+            .then_some(()))
+    })
+}
+
+/// Has root on the third host attack the containers of the other two, whose connection must show `state`.
+fn check_attacks(lab: &Lab, state: &[&str]) -> Result<()> {
+    lab.launch_all(&[])?;
+    let (first, second, hostile) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+    let (db, db_ip) = first.attached("db")?;
+    let (web, web_ip) = second.attached("web")?;
+    let spy = hostile.container("spy")?;
+    let spy_ip = hostile
+        .attach(&spy, &["--allow-source=any"])?
+        .pop()
+        .context("no address")?;
+    for (from, to) in [(&web, db_ip), (&spy, db_ip), (&spy, web_ip)] {
+        from.wait_ping(to)?;
+    }
+    for other in [second, hostile] {
+        first.wait_connection_to(other, state)?;
+        other.wait_connection_to(first, state)?;
+    }
+    let db_mac = packets::mac(db.netns(), "ethwe")?;
+    let web_mac = packets::mac(web.netns(), "ethwe")?;
+    let mut raw = Sender::open(spy.netns(), "ethwe")?;
+    let server = netns::inside(db.netns(), || Ok(UdpSocket::bind((db_ip, PORT))?))?;
+    server.set_read_timeout(Some(Duration::from_secs(1)))?;
+    let client = netns::inside(web.netns(), || Ok(UdpSocket::bind((web_ip, PORT))?))?;
+    let delivers = |text: &str| {
+        client.send_to(text.as_bytes(), (db_ip, PORT))?;
+        let mut buffer = [0; 64];
+        let len = server.recv(&mut buffer)?;
+        anyhow::Ok(buffer[..len] == *text.as_bytes())
+    };
+
+    for tags in [&[][..], &[TAG, TAG]] {
+        let forged = packets::udp(web_ip, db_ip, PORT, "forged");
+        raw.send(db_mac, &packets::tagged(tags, IPV4, &forged))?;
+        let poison = packets::arp_request(raw.mac, db_ip, web_ip);
+        for to in [web_mac, [0xff; 6]] {
+            raw.send(to, &packets::tagged(tags, ARP, &poison))?;
+        }
+    }
+    wait_refused(first)?;
+    wait_refused(second)?;
+    let neighbour = web.exec(&["ip", "neighbour", "show", &db_ip.to_string()])?.ok()?;
+    ensure!(!neighbour.contains(&mac_text(raw.mac)), "{neighbour}");
+    ensure!(delivers("genuine")?, "a forged packet has arrived");
+    wait_doctor(
+        second,
+        &[&format!("h3 may not use the address {db_ip}"), "belongs to h1"],
+    )?;
+
+    // The member may use any MAC address with its own IP address.
+    raw.mac = db_mac;
+    let theft = packets::udp(spy_ip, Ipv4Addr::BROADCAST, 9, "theft");
+    wait_for("the theft", LIMIT, || {
+        raw.send([0xff; 6], &packets::tagged(&[], IPV4, &theft))?;
+        let macs = second.report()?.router.macs;
+        Ok(macs
+            .iter()
+            .any(|one| one.mac == mac_text(db_mac) && one.nick_name == "h3")
+            .then_some(()))
+    })?;
+    wait_for("the packet for a stolen MAC address", LIMIT, || {
+        Ok(delivers("stolen")?.then_some(()))
+    })?;
+
+    // The same happens if a container has moved, and its announcement was faster than the news of its address.
+    let stale = format!("ip neighbour replace {db_ip} lladdr 02:00:00:00:00:07 dev ethwe");
+    web.exec(&["sh", "-c", &stale])?.ok()?;
+    wait_for("the packet for a stale MAC address", LIMIT, || {
+        Ok(delivers("stale")?.then_some(()))
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_member_neither_forges_nor_diverts_packets_with_bpf() {
+    let plan = Plan::mesh(3).options(Options::new().arg("--no-esp"));
+    plan.test("allowed-bpf", |lab| {
+        check_attacks(lab, &["established", "sleeve"])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_member_neither_forges_nor_diverts_packets_without_bpf() {
+    let plan = Plan::mesh(3).options(Options::new().no_fastdp());
+    plan.test("allowed-user", |lab| {
+        check_attacks(lab, &["established", "sleeve"])
+    });
+}
+
+#[test]
+#[ignore = "needs root, ESP"]
+fn a_member_neither_forges_nor_diverts_packets_over_esp() {
+    Plan::mesh(3).test("allowed-esp", |lab| {
+        check_attacks(lab, &["established", "fastdp"])
+    });
+}
+
+#[test]
+#[ignore = "needs root, Open vSwitch"]
+fn a_member_neither_forges_nor_diverts_packets_with_open_vswitch() {
+    let plan = Plan::mesh(3).options(Options::new().arg("--datapath=ovs"));
+    plan.test("allowed-ovs", |lab| {
+        check_attacks(lab, &["sleeve", "cannot check addresses"])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_router_works_while_its_host_has_a_grant() {
+    const BEHIND: Ipv4Addr = Ipv4Addr::new(192, 168, 7, 1);
+    let plan = Plan::mesh(2).host_options(2, Options::new().no_fastdp());
+    plan.test("allowed-router", |lab| {
+        lab.launch_all(&[])?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let (client, _) = first.attached("client")?;
+        let (router, via) = second.attached("router")?;
+        router
+            .exec(&["ip", "address", "add", &BEHIND.to_string(), "dev", "ethwe"])?
+            .ok()?;
+        client
+            .exec(&["ip", "route", "add", "192.168.7.0/24", "via", &via.to_string()])?
+            .ok()?;
+        client.wait_ping(via)?;
+        client.no_ping(BEHIND)?;
+        wait_doctor(first, &[&format!("weave grant h2 --address {BEHIND}/32")])?;
+
+        lab.grant(second, "192.168.7.0/24")?;
+        client.wait_ping(BEHIND)?;
+        ensure!(first.report()?.unallowed.is_empty());
+
+        first
+            .weave(&["grant", "h2", "--address", "192.168.7.0/24", "--remove"])?
+            .ok()?;
+        wait_for("the end of the grant", LIMIT, || Ok(client.no_ping(BEHIND).ok()))
+    });
+}

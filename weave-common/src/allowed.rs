@@ -1,0 +1,464 @@
+//! Rules that bind addresses to hosts in a cluster with host keys (wire.md 13.11). The BPF programs and sleeve's threads
+//! both apply them, each with its own [`Frame`] and [`Table`].
+
+use bytemuck::{Pod, Zeroable};
+
+use crate::policy::{ICMPV6, UDP};
+use crate::{Ipv6, ipv4_mapped};
+
+/// Maximum number of entries of `ALLOWED`.
+pub const MAX_PREFIXES: u32 = 1 << 17;
+
+/// The unspecified address of either family.
+const UNSPECIFIED: Ipv6 = [0; 2];
+/// Number of VLAN tags that are skipped. A frame with more is invalid.
+const MAX_TAGS: usize = 3;
+/// Number of options from which on a message of neighbour discovery is invalid. Ordinary ones have at most two.
+const MAX_OPTIONS: usize = 4;
+
+// Lengths of headers, in bytes.
+const ETH_LEN: usize = 14;
+const TAG_LEN: usize = 4;
+const IPV6_LEN: usize = 40;
+const ICMPV6_LEN: usize = 8;
+
+// EtherTypes.
+const IPV4: u16 = 0x0800;
+const ARP: u16 = 0x0806;
+const IPV6: u16 = 0x86dd;
+
+// Extension headers of IPv6.
+const HOP_BY_HOP: u8 = 0;
+const ROUTING: u8 = 43;
+const FRAGMENT: u8 = 44;
+const DESTINATION: u8 = 60;
+
+// Messages of neighbour discovery (RFC 4861).
+const ROUTER_SOLICITATION: u8 = 133;
+const ROUTER_ADVERTISEMENT: u8 = 134;
+const NEIGHBOUR_SOLICITATION: u8 = 135;
+const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+const REDIRECT: u8 = 137;
+/// Hop limit without which receivers ignore these messages.
+const DISCOVERY_HOP_LIMIT: u8 = 255;
+
+/// Key of `ALLOWED`. Prefix lengths count from the start of `space`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+pub struct Key {
+    /// [`Key::HOLDERS`]; or [`Key::GRANTS`] or [`Key::HIDDEN`], plus a short ID.
+    space: u64,
+    ip: Ipv6,
+}
+
+impl Key {
+    /// Key space of the host that gets the packets for each prefix, and of the broadcast addresses.
+    pub const HOLDERS: u32 = 1 << 16;
+    /// Key space of the prefixes that a host has been granted.
+    pub const GRANTS: u32 = 2 << 16;
+    /// Key space of the prefixes whose floods a host does not get.
+    pub const HIDDEN: u32 = 3 << 16;
+    /// Length of a key, in bits.
+    pub const BITS: u32 = 8 * size_of::<Self>() as u32;
+
+    /// Returns the key of an address. The families have separate spaces, so that `::/0` covers no IPv4 address.
+    #[must_use]
+    #[inline(always)]
+    pub fn new(space: u32, ip: Ipv6) -> Self {
+        Self {
+            space: u64::from(space) << 1 | u64::from(is_ipv4(ip)),
+            ip,
+        }
+    }
+}
+
+/// Value of `ALLOWED`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Pod, Zeroable)]
+pub struct Entry {
+    /// Peer name of the host. Only the next daemon reads it, which does not know the short IDs at first.
+    pub name: [u8; 6],
+    /// [`Entry::HOST`] with the host's short ID, [`Entry::OWNER`], [`Entry::BROADCAST`].
+    pub value: u16,
+}
+
+impl Entry {
+    /// Bits of the short ID.
+    pub const SHORT_ID: u16 = 0xfff;
+    /// The entry names a host.
+    pub const HOST: u16 = 1 << 12;
+    /// The prefix is in that host's part of the allocation range.
+    pub const OWNER: u16 = 1 << 13;
+    /// The address is the broadcast address of a subnet.
+    pub const BROADCAST: u16 = 1 << 14;
+}
+
+crate::map_types!(Key, Entry);
+
+/// Bytes of an Ethernet frame.
+pub trait Frame {
+    /// Returns the value at an offset; `None` if the frame is too short.
+    fn read<T: Pod>(&self, at: usize) -> Option<T>;
+}
+
+impl Frame for [u8] {
+    #[inline]
+    fn read<T: Pod>(&self, at: usize) -> Option<T> {
+        let bytes = self.get(at..)?.get(..size_of::<T>())?;
+        Some(bytemuck::pod_read_unaligned(bytes))
+    }
+}
+
+/// Addresses that each host may use.
+pub trait Table {
+    /// Identifier of a host.
+    type Host: Copy;
+
+    /// Returns whether an address is in a host's part of the allocation range.
+    fn owns(&self, host: Self::Host, ip: Ipv6) -> bool;
+    /// Returns whether an admin has granted an address to a host.
+    fn is_granted(&self, host: Self::Host, ip: Ipv6) -> bool;
+    /// Returns the owner of an address, or else one of the other hosts to which it is granted.
+    fn holder(&self, ip: Ipv6) -> Option<Self::Host>;
+    /// Returns whether an address is the broadcast address of a subnet on this host.
+    fn is_broadcast(&self, ip: Ipv6) -> bool;
+}
+
+/// Content of a frame, as far as the rules differ.
+#[repr(u32)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Kind {
+    /// Unreadable, or with a MAC address in its payload that is not the sender's.
+    #[default]
+    Invalid,
+    /// Neither IP nor ARP.
+    Other,
+    Ip,
+    Arp,
+    /// Neighbour solicitation from a sender that has an address.
+    Solicitation,
+    /// Neighbour advertisement or duplicate address detection, both of which claim their target.
+    Claim,
+    /// Router advertisement or redirect.
+    Router,
+}
+
+/// Verdict on the source of a frame.
+#[repr(u32)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    Refused,
+    /// The frame has no address that belongs to a host, and needs none.
+    Anonymous,
+    /// The address is in the host's part of the allocation range.
+    Owned,
+    /// An admin has granted the address to the host.
+    Granted,
+}
+
+/// Way of a frame that leaves this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route<Host> {
+    /// As without host keys: to the host of the destination MAC address, or else to all.
+    ByMac,
+    /// To this host alone.
+    To(Host),
+    /// Nowhere.
+    Refused,
+}
+
+/// Weight of a frame's claim to its source MAC address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Authority {
+    /// The cluster has no host keys.
+    Unchecked,
+    /// The frame is a flood that another host has passed on, so its origin is not authenticated.
+    Relayed,
+    /// The frame comes from its origin.
+    Direct,
+    /// The frame was admitted by a grant. Only its MAC address tells which of the hosts with that grant is using it.
+    Granted,
+}
+
+impl Authority {
+    /// Returns the authority of an admitted frame.
+    #[must_use]
+    #[inline(always)]
+    pub fn of(is_granted: bool, is_relayed: bool) -> Self {
+        if is_granted {
+            Self::Granted
+        } else if is_relayed {
+            Self::Relayed
+        } else {
+            Self::Direct
+        }
+    }
+
+    /// Returns whether the frame may have a MAC address that was last seen on this host, and is no container's own.
+    #[must_use]
+    #[inline(always)]
+    pub fn takes_local(self) -> bool {
+        matches!(self, Self::Unchecked | Self::Granted)
+    }
+
+    /// Returns whether the frame moves a MAC address from another peer. `was_granted`: a frame with [`Self::Granted`] has
+    /// placed it there.
+    #[must_use]
+    #[inline(always)]
+    pub fn takes_remote(self, was_granted: bool) -> bool {
+        self.takes_local() || self == Self::Direct && !was_granted
+    }
+}
+
+/// Addresses of a frame. Those of IPv4 are mapped, apart from the unspecified one, which is zero.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Packet {
+    source: Ipv6,
+    destination: Ipv6,
+    /// Target of neighbour discovery.
+    target: Ipv6,
+    kind: Kind,
+    has_group_mac: bool,
+}
+
+impl Packet {
+    /// Replaces the contents by those of a frame. Returning a new value would need stack space in BPF.
+    #[inline(always)]
+    pub fn read(&mut self, frame: &(impl Frame + ?Sized)) {
+        self.source = UNSPECIFIED;
+        self.destination = UNSPECIFIED;
+        self.kind = self.read_frame(frame).unwrap_or(Kind::Invalid);
+    }
+
+    #[inline(always)]
+    fn read_frame(&mut self, frame: &(impl Frame + ?Sized)) -> Option<Kind> {
+        let [first, _, _, mac @ .., ether_type] = frame.read::<[u16; 7]>(0)?;
+        self.has_group_mac = u16::from_be(first) & 0x100 != 0;
+        let mut ether_type = u16::from_be(ether_type);
+        let mut at = ETH_LEN;
+        for _ in 0..MAX_TAGS {
+            if !is_vlan(ether_type) {
+                break;
+            }
+            ether_type = u16::from_be(frame.read(at + 2)?);
+            at += TAG_LEN;
+        }
+        match ether_type {
+            IPV4 => {
+                let [source, destination] = frame.read::<[u32; 2]>(at + 12)?;
+                self.source = mapped(source);
+                self.destination = mapped(destination);
+                Some(Kind::Ip)
+            }
+            // No kernel accepts address lengths other than those of Ethernet and IPv4.
+            ARP => {
+                self.source = mapped(frame.read(at + 14)?);
+                self.destination = mapped(frame.read(at + 24)?);
+                is_same_mac(frame.read(at + 8)?, mac).then_some(Kind::Arp)
+            }
+            IPV6 => self.read_ipv6(frame, at, mac),
+            _ if is_vlan(ether_type) => None,
+            _ => Some(Kind::Other),
+        }
+    }
+
+    #[inline(always)]
+    fn read_ipv6(&mut self, frame: &(impl Frame + ?Sized), at: usize, mac: [u16; 3]) -> Option<Kind> {
+        let [start, a, b, c, d] = frame.read::<[u64; 5]>(at)?;
+        self.source = [a, b];
+        self.destination = [c, d];
+        if is_ipv4(self.source) || is_ipv4(self.destination) {
+            return None;
+        }
+        let [.., next, hop_limit] = start.to_ne_bytes();
+        if hop_limit != DISCOVERY_HOP_LIMIT {
+            return Some(Kind::Ip);
+        }
+        let at = at + IPV6_LEN;
+        match next {
+            ICMPV6 => self.read_icmpv6(frame, at, mac),
+            // Multicast DNS has this hop limit too.
+            FRAGMENT => (frame.read::<u8>(at)? == UDP).then_some(Kind::Ip),
+            // These could hide neighbour discovery (RFC 7113).
+            HOP_BY_HOP | ROUTING | DESTINATION => None,
+            _ => Some(Kind::Ip),
+        }
+    }
+
+    #[inline(always)]
+    fn read_icmpv6(&mut self, frame: &(impl Frame + ?Sized), at: usize, mac: [u16; 3]) -> Option<Kind> {
+        let kind = match frame.read(at)? {
+            ROUTER_ADVERTISEMENT | REDIRECT => return Some(Kind::Router),
+            ROUTER_SOLICITATION => Kind::Ip,
+            NEIGHBOUR_SOLICITATION if !is_unspecified(self.source) => Kind::Solicitation,
+            NEIGHBOUR_SOLICITATION | NEIGHBOUR_ADVERTISEMENT => Kind::Claim,
+            _ => return Some(Kind::Ip),
+        };
+        let mut options = at + ICMPV6_LEN;
+        if kind != Kind::Ip {
+            self.target = frame.read(options).filter(|target| !is_ipv4(*target))?;
+            options += size_of::<Ipv6>();
+        }
+        names_only(frame, options, mac).then_some(kind)
+    }
+
+    /// Returns the source address; zero if there is none.
+    #[must_use]
+    #[inline(always)]
+    pub fn source(&self) -> Ipv6 {
+        self.source
+    }
+
+    /// Returns the address that a refused frame has claimed; zero if no grant would admit the frame.
+    #[must_use]
+    #[inline(always)]
+    pub fn claimed(&self) -> Ipv6 {
+        match self.kind {
+            Kind::Invalid => UNSPECIFIED,
+            Kind::Claim => self.target,
+            _ => self.source,
+        }
+    }
+
+    /// Returns the address whose holder must get the frame; `None` if the MAC address decides.
+    #[must_use]
+    #[inline(always)]
+    pub fn addressee(&self) -> Option<Ipv6> {
+        let ip = if self.kind == Kind::Solicitation {
+            self.target
+        } else {
+            self.destination
+        };
+        let is_on_link = is_unspecified(ip) || is_multicast(ip) || self.is_discovery() && is_link_local(ip);
+        (self.kind != Kind::Invalid && !self.has_group_mac && !is_on_link).then_some(ip)
+    }
+
+    /// Returns whether `origin` may have sent the frame. `is_relayed`: another host has passed it on, which only floods allow.
+    #[must_use]
+    #[inline(always)]
+    pub fn admit<T: Table>(&self, table: &T, origin: T::Host, is_relayed: bool) -> Admission {
+        let is_flood = self.is_flood(table);
+        if self.kind == Kind::Invalid || is_relayed && !is_flood {
+            return Admission::Refused;
+        }
+        if self.kind == Kind::Other {
+            return Admission::Anonymous;
+        }
+        let may_be_anonymous = is_flood || self.kind == Kind::Arp || self.is_discovery();
+        let by_source = admit_address(table, origin, self.source, may_be_anonymous);
+        match self.kind {
+            Kind::Router if by_source != Admission::Granted => Admission::Refused,
+            Kind::Claim if by_source != Admission::Refused => admit_address(table, origin, self.target, true),
+            _ => by_source,
+        }
+    }
+
+    /// Returns the way of a frame from this host. `by_mac` is the host at which its destination MAC address was learnt.
+    #[must_use]
+    #[inline(always)]
+    pub fn route<T: Table>(&self, table: &T, by_mac: Option<T::Host>) -> Route<T::Host> {
+        if self.kind == Kind::Invalid || self.has_group_mac && !self.is_flood(table) {
+            return Route::Refused;
+        }
+        let Some(ip) = self.addressee() else {
+            return Route::ByMac;
+        };
+        let holds = |host: &T::Host| table.owns(*host, ip) || table.is_granted(*host, ip);
+        let host = by_mac.filter(holds).or_else(|| table.holder(ip));
+        host.map_or(Route::Refused, Route::To)
+    }
+
+    #[inline(always)]
+    fn is_discovery(&self) -> bool {
+        matches!(self.kind, Kind::Solicitation | Kind::Claim)
+    }
+
+    /// Returns whether the frame is for all hosts, and so may be read by all.
+    #[inline(always)]
+    fn is_flood(&self, table: &impl Table) -> bool {
+        self.has_group_mac
+            && (matches!(self.kind, Kind::Other | Kind::Arp)
+                || is_multicast(self.destination)
+                || table.is_broadcast(self.destination))
+    }
+}
+
+#[inline(always)]
+fn admit_address<T: Table>(table: &T, host: T::Host, ip: Ipv6, may_be_anonymous: bool) -> Admission {
+    if table.is_granted(host, ip) {
+        Admission::Granted
+    } else if table.owns(host, ip) {
+        Admission::Owned
+    } else if may_be_anonymous && (is_unspecified(ip) || is_link_local(ip)) {
+        Admission::Anonymous
+    } else {
+        Admission::Refused
+    }
+}
+
+/// Returns whether all options of neighbour discovery that have a MAC address have this one. Receivers believe the option,
+/// not the Ethernet header.
+#[inline(always)]
+fn names_only(frame: &(impl Frame + ?Sized), mut at: usize, mac: [u16; 3]) -> bool {
+    const SOURCE_MAC: u8 = 1;
+    const TARGET_MAC: u8 = 2;
+    for _ in 0..MAX_OPTIONS {
+        // Receivers discard messages with incomplete options or ones of length zero (RFC 4861 section 4.6).
+        let Some([start, named @ ..]) = frame.read::<[u16; 4]>(at) else {
+            return true;
+        };
+        let [kind, len] = start.to_ne_bytes();
+        if len == 0 {
+            return true;
+        }
+        if matches!(kind, SOURCE_MAC | TARGET_MAC) && !is_same_mac(named, mac) {
+            return false;
+        }
+        at += usize::from(len) * 8;
+    }
+    false
+}
+
+// In BPF, a comparison of arrays may become a loop over their bytes.
+#[inline(always)]
+fn is_same_mac(a: [u16; 3], b: [u16; 3]) -> bool {
+    (a[0] ^ b[0]) | (a[1] ^ b[1]) | (a[2] ^ b[2]) == 0
+}
+
+#[inline(always)]
+fn is_vlan(ether_type: u16) -> bool {
+    matches!(ether_type, 0x8100 | 0x88a8 | 0x9100)
+}
+
+/// Converts an IPv4 address in network byte order.
+#[inline(always)]
+fn mapped(ip: u32) -> Ipv6 {
+    if ip == 0 {
+        UNSPECIFIED
+    } else {
+        ipv4_mapped(ip.to_ne_bytes())
+    }
+}
+
+#[inline(always)]
+fn is_unspecified(ip: Ipv6) -> bool {
+    ip[0] | ip[1] == 0
+}
+
+#[inline(always)]
+fn is_ipv4(ip: Ipv6) -> bool {
+    ip[0] == 0 && u64::from_be(ip[1]) >> 32 == 0xffff
+}
+
+#[inline(always)]
+fn is_link_local(ip: Ipv6) -> bool {
+    u64::from_be(ip[0]) >> 48 == 0xfe80
+}
+
+/// Returns whether an address is multicast, or IPv4's limited broadcast.
+#[inline(always)]
+fn is_multicast(ip: Ipv6) -> bool {
+    let is_ipv4_group = matches!(u64::from_be(ip[1]) as u32, 0xe000_0000..=0xefff_ffff | u32::MAX);
+    u64::from_be(ip[0]) >> 56 == 0xff || is_ipv4(ip) && is_ipv4_group
+}

@@ -1,0 +1,104 @@
+//! Contents of the map of the addresses that each host may use (`weave-ebpf/src/allowed.rs`).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weave_common::allowed::{Entry, Key};
+use weave_common::host_ip;
+use weave_types::address::IpNetwork;
+use weave_types::allowed::AllowedAddresses;
+use weave_types::name::PeerName;
+
+use crate::forwarding::Tables;
+
+/// Entry of each prefix, which is a key and a length in bits.
+pub(super) type Prefixes = BTreeMap<(Key, u32), Entry>;
+
+/// Input from which the entries follow.
+#[derive(Default)]
+pub(super) struct Allowed {
+    /// `None` without host keys, and while the map has to stay as an earlier daemon has left it.
+    addresses: Option<Arc<AllowedAddresses>>,
+    own_name: Option<PeerName>,
+    /// Last known short ID of each host. It outlasts the host's place in the topology, as its next hop does.
+    short_ids: BTreeMap<PeerName, u16>,
+    /// Whether the map has the entries.
+    pub(super) is_written: bool,
+}
+
+fn key(space: u32, prefix: IpNetwork) -> (Key, u32) {
+    let address_bits = if prefix.is_ipv4() { 32 } else { 128 };
+    let bits = Key::BITS - address_bits + u32::from(prefix.prefix());
+    (Key::new(space, host_ip(prefix.ip())), bits)
+}
+
+impl Allowed {
+    /// Takes the short IDs from the entries of an earlier daemon.
+    pub(super) fn adopt(prefixes: &Prefixes) -> Self {
+        let of_hosts = prefixes.values().filter(|entry| entry.value & Entry::HOST != 0);
+        let named = |entry: &Entry| Some((PeerName::from_bytes(&entry.name)?, entry.value & Entry::SHORT_ID));
+        Self {
+            short_ids: of_hosts.filter_map(named).collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn set_addresses(&mut self, addresses: Option<Arc<AllowedAddresses>>) {
+        self.is_written &= self.addresses == addresses;
+        self.addresses = addresses;
+    }
+
+    /// Takes the short IDs of the topology. A host that is no longer in it keeps its own until another host has that.
+    pub(super) fn set_hosts(&mut self, tables: &Tables) {
+        let mut by_id = BTreeMap::new();
+        let vanished = self
+            .short_ids
+            .iter()
+            .filter(|(name, _)| !tables.short_ids.contains_key(name));
+        for (name, id) in vanished.chain(&tables.short_ids) {
+            by_id.insert(*id, *name);
+        }
+        let short_ids = by_id.into_iter().map(|(id, name)| (name, id)).collect();
+        self.is_written &= self.short_ids == short_ids && self.own_name == tables.own_name;
+        self.short_ids = short_ids;
+        self.own_name = tables.own_name;
+    }
+
+    /// Returns the entries; `None` if there is nothing to check against. Hosts without a short ID have none.
+    pub(super) fn prefixes(&self) -> Option<Prefixes> {
+        let addresses = self.addresses.as_deref()?;
+        let entry = |host: PeerName, flags: u16| {
+            Some(Entry {
+                name: host.to_bytes(),
+                value: Entry::HOST | flags | self.short_ids.get(&host)?,
+            })
+        };
+        let mut prefixes = Prefixes::new();
+        for (space, list) in [(Key::GRANTS, &addresses.grants), (Key::HIDDEN, &addresses.hidden)] {
+            for (host, prefix) in list {
+                let Some(entry) = entry(*host, 0) else { continue };
+                let id = u32::from(entry.value & Entry::SHORT_ID);
+                prefixes.insert(key(space | id, *prefix), entry);
+                let is_other_grantee = space == Key::GRANTS && Some(*host) != self.own_name;
+                if is_other_grantee && addresses.owner(prefix.ip()).is_none() {
+                    prefixes.insert(key(Key::HOLDERS, *prefix), entry);
+                }
+            }
+        }
+        for (prefix, owner) in &addresses.owners {
+            let entry = entry(*owner, Entry::OWNER);
+            prefixes.extend(entry.map(|entry| (key(Key::HOLDERS, *prefix), entry)));
+        }
+        for address in addresses.broadcasts.iter().copied().map(IpAddr::V4) {
+            // In a wider subnet, a container may have the same address.
+            let owner = addresses.owner(address);
+            let mut entry = owner
+                .and_then(|owner| entry(owner, Entry::OWNER))
+                .unwrap_or_default();
+            entry.value |= Entry::BROADCAST;
+            prefixes.insert(key(Key::HOLDERS, address.into()), entry);
+        }
+        Some(prefixes)
+    }
+}

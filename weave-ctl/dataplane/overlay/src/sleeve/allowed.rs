@@ -1,0 +1,127 @@
+//! Allowed addresses of the hosts in a cluster with host keys: applies the rules of [`weave_common::allowed`] to the frames
+//! that no BPF program checks (wire.md 13.11).
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use weave_common::allowed::{Admission, Authority, Packet, Route, Table};
+use weave_common::{Ipv6, ip_addr};
+use weave_types::Now;
+use weave_types::allowed::AllowedAddresses;
+use weave_types::name::PeerName;
+
+use super::shared::ThreadContext;
+
+/// Latest address that each known host has lacked, with the time.
+#[derive(Default)]
+pub(crate) struct Refusals(Mutex<BTreeMap<PeerName, (IpAddr, Now)>>);
+
+impl Refusals {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<PeerName, (IpAddr, Now)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Latest answers of the table, which are valid as long as that is the same. The frames of a batch mostly have one source.
+#[derive(Default)]
+pub(crate) struct LookupCache {
+    owns: Answer,
+    is_granted: Answer,
+}
+
+type Answer = Cell<Option<((PeerName, Ipv6), bool)>>;
+
+fn cached(latest: &Answer, question: (PeerName, Ipv6), look_up: impl FnOnce() -> bool) -> bool {
+    let known = latest.get().filter(|(earlier, _)| *earlier == question);
+    let answer = known.map_or_else(look_up, |(_, answer)| answer);
+    latest.set(Some((question, answer)));
+    answer
+}
+
+/// Returns the addresses of a frame.
+pub(crate) fn parse(frame: &[u8]) -> Packet {
+    let mut packet = Packet::default();
+    packet.read(frame);
+    packet
+}
+
+/// Checks the frames of one thread, and counts the refusals.
+pub(crate) struct Checker<'a> {
+    pub(crate) allowed: &'a AllowedAddresses,
+    pub(crate) context: &'a ThreadContext,
+    pub(crate) cache: &'a LookupCache,
+}
+
+impl Checker<'_> {
+    /// Returns the authority of a frame from the peer `src`; `None` if the frame is refused.
+    pub(crate) fn admit(&self, packet: &Packet, src: PeerName, is_relayed: bool) -> Option<Authority> {
+        let counters = &self.context.counters;
+        match packet.admit(self, src, is_relayed) {
+            Admission::Refused if is_relayed => counters.flood_filtered.count(),
+            Admission::Refused => {
+                counters.drop_unallowed_source.count();
+                self.record_refusal(src, packet.claimed());
+            }
+            admission => return Some(Authority::of(admission == Admission::Granted, is_relayed)),
+        }
+        None
+    }
+
+    /// Returns the way of a frame from this host. `by_mac` is the peer of its destination MAC address.
+    pub(crate) fn route(&self, packet: &Packet, by_mac: Option<PeerName>) -> Route<PeerName> {
+        let own_name = self.context.own_name;
+        let route = packet.route(self, by_mac);
+        if route == Route::Refused {
+            self.context.counters.drop_unallowed_destination.count();
+            if let Some((peer, ip)) = by_mac.zip(packet.addressee()) {
+                self.record_refusal(peer, ip);
+            }
+        } else if route != Route::To(own_name) && packet.admit(self, own_name, false) == Admission::Refused {
+            // The receiver decides, but the sender's operator should learn of it too.
+            self.context.counters.sent_unallowed.count();
+            self.record_refusal(own_name, packet.claimed());
+        }
+        route
+    }
+
+    fn record_refusal(&self, host: PeerName, ip: Ipv6) {
+        if ip != [0; 2] {
+            let refusal = (ip_addr(ip), self.context.now());
+            self.context.refusals.lock().insert(host, refusal);
+        }
+    }
+}
+
+impl Table for Checker<'_> {
+    type Host = PeerName;
+
+    fn owns(&self, host: PeerName, ip: Ipv6) -> bool {
+        cached(&self.cache.owns, (host, ip), || {
+            self.allowed.owner(ip_addr(ip)) == Some(host)
+        })
+    }
+
+    fn is_granted(&self, host: PeerName, ip: Ipv6) -> bool {
+        cached(&self.cache.is_granted, (host, ip), || {
+            self.allowed.is_granted(host, ip_addr(ip))
+        })
+    }
+
+    fn holder(&self, ip: Ipv6) -> Option<PeerName> {
+        let address = ip_addr(ip);
+        self.allowed.owner(address).or_else(|| {
+            let grants = self.allowed.grants.iter();
+            let others =
+                grants.filter(|(host, prefix)| *host != self.context.own_name && prefix.contains(address));
+            others
+                .max_by_key(|(_, prefix)| prefix.prefix())
+                .map(|(host, _)| *host)
+        })
+    }
+
+    fn is_broadcast(&self, ip: Ipv6) -> bool {
+        matches!(ip_addr(ip), IpAddr::V4(address) if self.allowed.broadcasts.contains(&address))
+    }
+}

@@ -1,0 +1,293 @@
+//! Allowed addresses of the hosts in a cluster with host keys: applies the rules of [`weave_common::allowed`] to the frames
+//! that leave and arrive (wire.md 13.11).
+//!
+//! A frame is parsed into `PACKET`, from which the other functions read it: it would not fit on the stack, and global
+//! functions of Linux 5.10 take no pointers.
+
+use aya_ebpf::bindings::__sk_buff;
+use aya_ebpf::btf_maps::{PerCpuArray, lpm_trie};
+use aya_ebpf::helpers::bpf_ktime_get_ns;
+use aya_ebpf::macros::btf_map;
+use aya_ebpf::programs::TcContext;
+use bytemuck::Pod;
+use weave_common::allowed::{Admission, Authority, Entry, Frame, Key, Packet, Route, Table};
+use weave_common::{Config, Ipv6, MAX_PEERS, MacEntry, Refusal};
+
+use crate::maps::{ALLOWED, GENERATION, OWNERS, UNALLOWED, config, count, mac};
+use crate::packet::store;
+
+const SLOT_BITS: u32 = 11;
+
+// Values in place of a short ID.
+/// No peer: the destination MAC address is unknown or a group, and the frame is flooded.
+pub const ALL: u32 = MAX_PEERS;
+/// The frame must not be sent.
+pub const NOBODY: u32 = MAX_PEERS + 1;
+
+/// Frame that this CPU has parsed last.
+#[btf_map]
+static PACKET: PerCpuArray<Packet, 1> = PerCpuArray::new();
+
+/// Results of look-ups in `ALLOWED`, each of which takes several hundred instructions. It works like the flow cache, which
+/// encrypted frames do not use.
+#[btf_map]
+static ALLOWED_CACHE: PerCpuArray<Slot, { 1 << SLOT_BITS }> = PerCpuArray::new();
+
+#[repr(C)]
+struct Slot {
+    generation: u64,
+    ip: Ipv6,
+    space: u32,
+    value: u32,
+}
+
+/// Returns whether the cluster has host keys.
+#[inline(always)]
+pub fn is_on(config: &Config) -> bool {
+    config.flags & Config::CHECKS_ADDRESSES != 0
+}
+
+/// Returns whether hosts pass on the floods of other hosts.
+#[inline(always)]
+pub fn relays_floods(config: &Config) -> bool {
+    config.flags & Config::SHARES_TREE != 0
+}
+
+/// Returns the peer that gets a frame of this host, or [`ALL`] or [`NOBODY`]. `by_mac` is the peer of the destination MAC
+/// address, or [`ALL`]. Refusals are counted.
+#[inline(always)]
+pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
+    if !is_on(config) {
+        return by_mac;
+    }
+    parse(ctx, 0);
+    let peer = route_packet(by_mac);
+    if peer == NOBODY {
+        count!(ctx, drop_unallowed_destination);
+        core::hint::black_box(record_refusal(by_mac, 1));
+    } else if peer != config.short_id && admit_packet(config.short_id, 0) == Admission::Refused as u32 {
+        // The receiver decides, but the sender's operator should learn of it too.
+        count!(ctx, sent_unallowed);
+        core::hint::black_box(record_refusal(config.short_id, 0));
+    }
+    peer
+}
+
+/// Returns whether [`route`] would choose the peer of the destination MAC address, and count nothing.
+#[inline(always)]
+pub fn agrees(ctx: &TcContext, config: &Config, by_mac: u32) -> bool {
+    if !is_on(config) {
+        return true;
+    }
+    parse(ctx, 0);
+    route_packet(by_mac) == by_mac && admit_packet(config.short_id, 0) != Admission::Refused as u32
+}
+
+/// Returns the authority of a frame from the peer `src`; `None` if the frame is refused, which is counted.
+#[inline(always)]
+pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Option<Authority> {
+    if !is_on(config) {
+        return Some(Authority::Unchecked);
+    }
+    parse(ctx, 0);
+    let admission = admit_packet(src, is_relayed.into());
+    if admission != Admission::Refused as u32 {
+        return Some(Authority::of(admission == Admission::Granted as u32, is_relayed));
+    }
+    if is_relayed {
+        count!(flood_filtered);
+    } else {
+        count!(ctx, drop_unallowed_source);
+        core::hint::black_box(record_refusal(src, 0));
+    }
+    None
+}
+
+/// As [`admit`], for a frame at byte `start` that comes from `src` itself. Returns `None`, and counts nothing, unless the result
+/// follows from the source address alone, and so may be cached.
+#[inline(always)]
+pub fn admit_by_address(ctx: &TcContext, start: u32, src: u32) -> Option<Authority> {
+    parse(ctx, start);
+    let admission = admit_packet(src, 0);
+    let is_granted = admission == Admission::Granted as u32;
+    (is_granted || admission == Admission::Owned as u32).then_some(Authority::of(is_granted, false))
+}
+
+/// Gives the frame that [`admit`] has parsed the MAC address of the interface on this host that has its destination address,
+/// and returns the location. The sender's neighbour cache may be stale or poisoned.
+#[inline(never)]
+pub fn readdress(ctx: &TcContext) -> Option<&'static MacEntry> {
+    let ip = PACKET.get(0)?.addressee()?;
+    // SAFETY: as in `maps::mac`.
+    let address = unsafe { OWNERS.get(ip) }?.mac;
+    let to = mac(address).filter(|to| to.flags & MacEntry::LOCAL != 0)?;
+    count!(readdressed);
+    store(ctx, &address).then_some(to)
+}
+
+/// Returns whether a flood is kept from a neighbour, and counts that. A neighbour that passes floods on needs all of them.
+#[inline(always)]
+pub fn is_hidden(ctx: &TcContext, neighbour: u32) -> bool {
+    if !config().is_some_and(|config| is_on(config) && !relays_floods(config)) {
+        return false;
+    }
+    parse(ctx, 0);
+    let has_entry = |packet: &Packet| look_up(Key::HIDDEN | neighbour, packet.source()) != 0;
+    let is_hidden = PACKET.get(0).is_some_and(has_entry);
+    if is_hidden {
+        count!(flood_hidden);
+    }
+    is_hidden
+}
+
+/// Frame that begins at byte `start` of a packet.
+struct Inner {
+    ctx: TcContext,
+    start: usize,
+}
+
+impl Frame for Inner {
+    #[inline(always)]
+    fn read<T: Pod>(&self, at: usize) -> Option<T> {
+        self.ctx.load(self.start + at).ok()
+    }
+}
+
+/// Contents of `ALLOWED`, with short IDs for the hosts.
+struct Trie;
+
+impl Table for Trie {
+    type Host = u32;
+
+    #[inline(always)]
+    fn owns(&self, host: u32, ip: Ipv6) -> bool {
+        let entry = look_up(Key::HOLDERS, ip) & (Entry::OWNER | Entry::SHORT_ID);
+        entry == Entry::OWNER | host as u16
+    }
+
+    #[inline(always)]
+    fn is_granted(&self, host: u32, ip: Ipv6) -> bool {
+        look_up(Key::GRANTS | host, ip) != 0
+    }
+
+    #[inline(always)]
+    fn holder(&self, ip: Ipv6) -> Option<u32> {
+        let entry = look_up(Key::HOLDERS, ip);
+        (entry & Entry::HOST != 0).then_some((entry & Entry::SHORT_ID).into())
+    }
+
+    #[inline(always)]
+    fn is_broadcast(&self, ip: Ipv6) -> bool {
+        look_up(Key::HOLDERS, ip) & Entry::BROADCAST != 0
+    }
+}
+
+#[inline(always)]
+fn parse(ctx: &TcContext, start: u32) {
+    // SAFETY: a call within BPF, with the context of this program.
+    core::hint::black_box(unsafe { parse_packet(ctx.skb.skb, start) });
+}
+
+/// Returns the value of the longest prefix of an address in a key space; 0 if there is none.
+#[inline(always)]
+fn look_up(space: u32, ip: Ipv6) -> u16 {
+    allowed_entry(space, ip[0], ip[1]) as u16
+}
+
+// The functions without mangled names are global, so that the verifier checks them once and not at each call. They must return
+// a value, which `black_box` keeps the compiler from removing.
+
+/// Parses the frame at byte `start` into `PACKET`.
+///
+/// # Safety
+/// `skb` is the context of the running program.
+#[unsafe(no_mangle)]
+#[inline(never)]
+unsafe extern "C" fn parse_packet(skb: *mut __sk_buff, start: u32) -> u32 {
+    let Some(packet) = PACKET.get_ptr_mut(0) else {
+        return 0;
+    };
+    let frame = Inner {
+        ctx: TcContext::new(skb),
+        start: start as usize,
+    };
+    // SAFETY: the entry belongs to this CPU, on which the programs do not interrupt each other.
+    unsafe { (*packet).read(&frame) };
+    1
+}
+
+/// Returns the [`Admission`] of `PACKET`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn admit_packet(origin: u32, is_relayed: u32) -> u32 {
+    let Some(packet) = PACKET.get(0) else {
+        return Admission::Refused as u32;
+    };
+    packet.admit(&Trie, origin, is_relayed != 0) as u32
+}
+
+/// Returns the result of [`route`] for `PACKET`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn route_packet(by_mac: u32) -> u32 {
+    let Some(packet) = PACKET.get(0) else {
+        return NOBODY;
+    };
+    match packet.route(&Trie, (by_mac != ALL).then_some(by_mac)) {
+        Route::ByMac => by_mac,
+        Route::To(peer) => peer,
+        Route::Refused => NOBODY,
+    }
+}
+
+/// Records the source address of `PACKET`, or its destination, as one that a peer lacks, so that `weave doctor` can name it.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
+    let Some(packet) = PACKET.get(0) else {
+        return 0;
+    };
+    let ip = if is_destination == 0 {
+        packet.claimed()
+    } else {
+        packet.addressee().unwrap_or_default()
+    };
+    if peer == ALL || ip[0] | ip[1] == 0 {
+        return 0;
+    }
+    let refusal = Refusal {
+        // SAFETY: plain helper call.
+        time_ns: unsafe { bpf_ktime_get_ns() },
+        ip,
+        ..Refusal::default()
+    };
+    UNALLOWED.insert(peer, refusal, 0).is_ok().into()
+}
+
+/// Returns the result of [`look_up`] for the address with these two halves.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn allowed_entry(space: u32, high: u64, low: u64) -> u32 {
+    // Fibonacci hashing. The bytes in which addresses differ most come last, and must reach all bits of the index.
+    let hash = (u64::from_be(low) ^ high ^ u64::from(space) << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let slot = ALLOWED_CACHE.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32);
+    let (Some(slot), Some(generation)) = (slot, GENERATION.get_ptr(0)) else {
+        return 0;
+    };
+    // SAFETY: the slot belongs to this CPU, and the generation is an aligned integer of its map. It is read before the trie, so
+    // that a simultaneous change invalidates the result.
+    let (slot, generation) = unsafe { (&mut *slot, generation.read_volatile()) };
+    if slot.generation ^ generation | slot.ip[0] ^ high | slot.ip[1] ^ low | u64::from(slot.space ^ space)
+        != 0
+    {
+        let ip = [high, low];
+        let entry = ALLOWED.get(&lpm_trie::Key::new(Key::BITS, Key::new(space, ip)));
+        *slot = Slot {
+            generation,
+            ip,
+            space,
+            value: entry.map_or(0, |entry| entry.value.into()),
+        };
+    }
+    slot.value
+}
