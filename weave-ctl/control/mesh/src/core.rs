@@ -293,6 +293,11 @@ impl Mesh {
             Input::DirectAddress { peer, address } => self.on_direct_address(call, peer, address),
             Input::Established { conn } => self.on_established(call, conn),
             Input::Send { conn, message } => self.send(conn, message.encode()),
+            Input::Exclude(peers) => {
+                self.address_book.remove(&peers);
+                self.peers.excluded = peers;
+                self.collect_garbage(call);
+            }
             Input::ForgetAddresses(peers) => self.address_book.remove(&peers),
             Input::Keys(keys) => self.set_keys(call, keys),
             Input::Reconcile => {

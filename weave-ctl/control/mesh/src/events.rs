@@ -123,7 +123,9 @@ pub enum Input {
     Established { conn: ConnId },
     /// Message for the remote: data of an overlay (wire.md 7.4), or the proof of a password or of a host key.
     Send { conn: ConnId, message: Message },
-    /// Peers that are no longer members, and are not to be dialled.
+    /// Peers that are kept out of the topology from now on, in place of the earlier ones. Their addresses are forgotten.
+    Exclude(BTreeSet<PeerName>),
+    /// Peers that [`Self::Keys`] no longer has as members, and that are not to be dialled.
     ForgetAddresses(BTreeSet<PeerName>),
     /// This host has got a key, or the members have changed.
     Keys(std::sync::Arc<dyn crate::signing::Keys>),

@@ -81,6 +81,8 @@ pub(crate) struct Peers {
     totals: Totals,
     short_ids: ShortIds,
     history: BTreeMap<PeerName, History>,
+    /// Peers that get no entry, in a cluster without host keys.
+    pub(crate) excluded: BTreeSet<PeerName>,
     /// Host keys, which sign the local record. Once they are locked, only members get an entry, and only with their signature.
     keys: Option<Arc<dyn Keys>>,
     /// Whether a record was refused for its signature since the keys last changed.
@@ -104,6 +106,7 @@ impl Peers {
             table: BTreeMap::from([(own.name, own)]),
             totals,
             short_ids,
+            excluded: BTreeSet::new(),
             keys: None,
             has_refused: false,
         }
@@ -131,7 +134,7 @@ impl Peers {
         let is_member = self
             .keys()
             .is_none_or(|keys| !keys.is_locked() || keys.is_member(name));
-        name == self.own || is_member
+        name == self.own || is_member && !self.excluded.contains(&name)
     }
 
     /// Returns whether a received record is, or need not be, signed by its peer.
