@@ -6,6 +6,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::Instant;
+use weave_api_types::Report;
 use weave_client::env::proxy_addresses;
 use weave_client::output::wording;
 use weave_client::presence;
@@ -73,8 +74,15 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
     }
     let mut network_lock = None;
     let is_running = Lock::holder(&env.paths.run_dir).is_some();
-    if is_running {
-        warn_of_leases(purpose, env).await;
+    let report = match purpose {
+        _ if !is_running => None,
+        Purpose::Relaunch => settled_report(env).await,
+        _ => within(REPORT_TIMEOUT, env.client().without_waiting().report())
+            .await
+            .ok(),
+    };
+    if let Some(report) = &report {
+        warn_of_leases(purpose, report);
     }
     // Docker removes the network only if its plugin answers.
     if purpose == Purpose::Uninstall && (is_running || standby::is_running(&env.paths.run_dir)) {
@@ -86,7 +94,9 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
     let ended = match purpose {
         // A new launch follows shortly, so the service keeps its options.
         Purpose::Relaunch => {
-            warn_of_sleeve(env).await;
+            if let Some(report) = &report {
+                warn_of_sleeve(report);
+            }
             end_daemon(&env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?
         }
         _ => {
@@ -126,7 +136,9 @@ pub(super) enum EndedBy {
 
 /// Prepares a launch that follows at once. Ends the daemon like `stop --keep-traffic`, unless systemd will.
 pub(super) async fn before_restart(env: &Env, ended_by: EndedBy) -> Outcome {
-    warn_of_sleeve(env).await;
+    if let Some(report) = settled_report(env).await {
+        warn_of_sleeve(&report);
+    }
     if ended_by == EndedBy::Signal {
         end_daemon(&env.paths.run_dir, KEEP_TRAFFIC, STOP_TIMEOUT).await?;
     }
@@ -134,9 +146,8 @@ pub(super) async fn before_restart(env: &Env, ended_by: EndedBy) -> Outcome {
 }
 
 /// Warns if this host is ephemeral, or such hosts depend on it.
-async fn warn_of_leases(purpose: Purpose<'_>, env: &Env) {
-    let report = within(REPORT_TIMEOUT, env.client().without_waiting().report()).await;
-    let cluster = report.ok().and_then(|report| report.cluster).unwrap_or_default();
+fn warn_of_leases(purpose: Purpose<'_>, report: &Report) {
+    let Some(cluster) = &report.cluster else { return };
     if cluster.lease.is_some() && purpose != Purpose::Relaunch {
         note(
             "NOTE: this ephemeral host leaves the cluster, and disconnects its containers, also from each other.",
@@ -151,9 +162,9 @@ async fn warn_of_leases(purpose: Purpose<'_>, env: &Env) {
     }
 }
 
-/// Warns about the connections whose traffic needs the daemon. A daemon that has just started is first given time to
-/// return to the fast path, as all its connections begin on sleeve.
-async fn warn_of_sleeve(env: &Env) {
+/// Returns the daemon's report. One that has just started is first given time to return to the fast path, as all its
+/// connections begin on sleeve.
+async fn settled_report(env: &Env) -> Option<Report> {
     let client = env.client().without_waiting();
     while let Ok(report) = within(REPORT_TIMEOUT, client.report()).await {
         let process = report.process.as_ref();
@@ -163,23 +174,27 @@ async fn warn_of_sleeve(env: &Env) {
             tokio::time::sleep(5 * POLL_INTERVAL).await;
             continue;
         }
-        let remotes = report.router.remotes().map(|(_, remote)| remote);
+        return Some(report);
+    }
+    None
+}
 
-        let neighbours = remotes.filter(|remote| remote.needs_daemon);
-        let mut hosts = Vec::from_iter(neighbours.map(|one| one.nick_name.as_str()));
-        let indirect = report.router.indirect_peers.iter();
-        hosts.extend(indirect.filter(|one| one.needs_daemon).map(|one| &*one.nick_name));
-        let has_idle_peers = !report.router.idle_peers.is_empty();
-        hosts.extend(has_idle_peers.then_some("all that 'weave hosts' shows as idle"));
-        let relayed = report.sleeve.as_ref().and_then(|one| one.counters.get("relayed"));
-        hosts.extend((relayed > Some(&0)).then_some("and between those for which this host relays"));
-        if !hosts.is_empty() {
-            note(&format!(
-                "WARNING: traffic to these hosts needs the daemon, and stops until it runs again: {}",
-                hosts.join(", ")
-            ));
-        }
-        return;
+/// Warns about the connections whose traffic needs the daemon.
+fn warn_of_sleeve(report: &Report) {
+    let remotes = report.router.remotes().map(|(_, remote)| remote);
+    let neighbours = remotes.filter(|remote| remote.needs_daemon);
+    let mut hosts = Vec::from_iter(neighbours.map(|one| one.nick_name.as_str()));
+    let indirect = report.router.indirect_peers.iter();
+    hosts.extend(indirect.filter(|one| one.needs_daemon).map(|one| &*one.nick_name));
+    let has_idle_peers = !report.router.idle_peers.is_empty();
+    hosts.extend(has_idle_peers.then_some("all that 'weave hosts' shows as idle"));
+    let relayed = report.sleeve.as_ref().and_then(|one| one.counters.get("relayed"));
+    hosts.extend((relayed > Some(&0)).then_some("and between those for which this host relays"));
+    if !hosts.is_empty() {
+        note(&format!(
+            "WARNING: traffic to these hosts needs the daemon, and stops until it runs again: {}",
+            hosts.join(", ")
+        ));
     }
 }
 

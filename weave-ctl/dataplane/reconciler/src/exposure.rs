@@ -152,7 +152,17 @@ impl Exposure {
 
     async fn wanted_addresses(&self, list: &[Exposed]) -> Vec<IpNetwork> {
         let usable = Vec::from_iter(list.iter().filter(|one| self.may_use(one.cidr)).cloned());
-        self.wanted(&usable).await.iter().map(|one| one.cidr).collect()
+        let mut wanted = Vec::from_iter(self.wanted(&usable).await.iter().map(|one| one.cidr));
+        if !self.mtu_allows_ipv6().await {
+            wanted.retain(IpNetwork::is_ipv4);
+        }
+        wanted
+    }
+
+    /// Returns whether the bridge can have IPv6 addresses, which the kernel refuses below a minimum MTU.
+    async fn mtu_allows_ipv6(&self) -> bool {
+        let bridge = self.nl.find_link(&self.bridges.weave).await;
+        bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU))
     }
 
     fn may_use(&self, address: IpNetwork) -> bool {
@@ -276,9 +286,6 @@ impl Exposure {
             return;
         };
         for cidr in self.wanted_addresses(&list).await {
-            if cidr.is_ipv6() && bridge.mtu < ipv6::MIN_MTU {
-                continue;
-            }
             // An interface has an IPv6 address only once, but an IPv4 address with several prefix lengths.
             let is_same = |one: &IpNetwork| *one == cidr || cidr.is_ipv6() && one.ip() == cidr.ip();
             if !present.iter().any(is_same) {
@@ -404,9 +411,11 @@ impl Exposure {
             applied?;
         }
         wanted.retain(|cidr| self.may_use(*cidr));
-        let bridge = nl.find_link(name).await;
-        let mtu_allows_ipv6 = bridge.is_ok_and(|found| found.is_some_and(|link| link.mtu >= ipv6::MIN_MTU));
-        let range = if mtu_allows_ipv6 { self.ipv6 } else { None };
+        let range = if self.mtu_allows_ipv6().await {
+            self.ipv6
+        } else {
+            None
+        };
         for address in ipv6::complete(range, &wanted) {
             expose::add_address(nl, name, address).await?;
         }
