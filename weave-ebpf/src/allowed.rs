@@ -4,19 +4,33 @@
 //! A frame is parsed into `PACKET`, from which the other functions read it: it would not fit on the stack, and global
 //! functions of Linux 5.10 take no pointers.
 
+use core::mem::offset_of;
+
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::btf_maps::{PerCpuArray, lpm_trie};
 use aya_ebpf::helpers::bpf_ktime_get_ns;
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
 use bytemuck::Pod;
+use network_types::eth::EthHdr;
+use network_types::ip::Ipv6Hdr;
 use weave_common::allowed::{Admission, Authority, Entry, Frame, Key, Packet, Route, Table};
 use weave_common::{Config, Ipv6, MAX_PEERS, MacEntry, Refusal};
 
-use crate::maps::{ALLOWED, GENERATION, OWNERS, UNALLOWED, config, count, mac};
-use crate::packet::store;
+use crate::flow_cache::Entry::{Hit, Miss};
+use crate::flow_cache::{self, SLOTS, Slot};
+use crate::maps::{ALLOWED, OWNERS, UNALLOWED, config, count, mac};
+use crate::packet::{ETH_LEN, ETH_P_IPV6, eth_words, header_at, store, word};
 
-const SLOT_BITS: u32 = 11;
+/// Hop limit of neighbour discovery, whose admission depends on more than its addresses.
+pub const DISCOVERY_HOP_LIMIT: u8 = 255;
+
+// Questions in the cache, to which a short ID is added.
+const ROUTE: u32 = 1 << 16;
+const ADMIT: u32 = 2 << 16;
+const ADMIT_RELAYED: u32 = 3 << 16;
+/// Answer that the cache does not have.
+const UNKNOWN: u32 = u32::MAX;
 
 // Values in place of a short ID.
 /// No peer: the destination MAC address is unknown or a group, and the frame is flooded.
@@ -28,18 +42,10 @@ pub const NOBODY: u32 = MAX_PEERS + 1;
 #[btf_map]
 static PACKET: PerCpuArray<Packet, 1> = PerCpuArray::new();
 
-/// Results of look-ups in `ALLOWED`, each of which takes several hundred instructions. It works like the flow cache, which
-/// encrypted frames do not use.
+/// Results of [`route`] and [`admit`]. Encrypted frames use no other flow cache, and a look-up in
+/// `ALLOWED` takes several hundred instructions.
 #[btf_map]
-static ALLOWED_CACHE: PerCpuArray<Slot, { 1 << SLOT_BITS }> = PerCpuArray::new();
-
-#[repr(C)]
-struct Slot {
-    generation: u64,
-    ip: Ipv6,
-    space: u32,
-    value: u32,
-}
+static ALLOWED_CACHE: PerCpuArray<Slot<u32>, SLOTS> = PerCpuArray::new();
 
 /// Returns whether the cluster has host keys.
 #[inline(always)]
@@ -60,6 +66,10 @@ pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
     if !is_on(config) {
         return by_mac;
     }
+    let known = cached(ctx, ROUTE | by_mac, UNKNOWN);
+    if known != UNKNOWN {
+        return known;
+    }
     parse(ctx, 0);
     let peer = route_packet(by_mac);
     if peer == NOBODY {
@@ -69,6 +79,8 @@ pub fn route(ctx: &TcContext, config: &Config, by_mac: u32) -> u32 {
         // The receiver decides, but the sender's operator should learn of it too.
         count!(ctx, sent_unallowed);
         core::hint::black_box(record_refusal(config.short_id, 0));
+    } else {
+        core::hint::black_box(cached(ctx, ROUTE | by_mac, peer));
     }
     peer
 }
@@ -89,8 +101,13 @@ pub fn admit(ctx: &TcContext, config: &Config, src: u32, is_relayed: bool) -> Op
     if !is_on(config) {
         return Some(Authority::Unchecked);
     }
-    parse(ctx, 0);
-    let admission = admit_packet(src, is_relayed.into());
+    let question = src | if is_relayed { ADMIT_RELAYED } else { ADMIT };
+    let mut admission = cached(ctx, question, UNKNOWN);
+    if admission == UNKNOWN || admission == Admission::Refused as u32 {
+        parse(ctx, 0);
+        admission = admit_packet(src, is_relayed.into());
+        core::hint::black_box(cached(ctx, question, admission));
+    }
     if admission != Admission::Refused as u32 {
         return Some(Authority::of(admission == Admission::Granted as u32, is_relayed));
     }
@@ -113,10 +130,11 @@ pub fn admit_by_address(ctx: &TcContext, start: u32, src: u32) -> Option<Authori
     (is_granted || admission == Admission::Owned as u32).then_some(Authority::of(is_granted, false))
 }
 
-/// Gives the frame that [`admit`] has parsed the MAC address of the interface on this host that has its destination address,
+/// Gives a frame the MAC address of the interface on this host that has its destination address,
 /// and returns the location. The sender's neighbour cache may be stale or poisoned.
 #[inline(never)]
 pub fn readdress(ctx: &TcContext) -> Option<&'static MacEntry> {
+    parse(ctx, 0);
     let ip = PACKET.get(0)?.addressee()?;
     // SAFETY: as in `maps::mac`.
     let address = unsafe { OWNERS.get(ip) }?.mac;
@@ -186,6 +204,12 @@ impl Table for Trie {
 fn parse(ctx: &TcContext, start: u32) {
     // SAFETY: a call within BPF, with the context of this program.
     core::hint::black_box(unsafe { parse_packet(ctx.skb.skb, start) });
+}
+
+#[inline(always)]
+fn cached(ctx: &TcContext, question: u32, answer: u32) -> u32 {
+    // SAFETY: a call within BPF, with the context of this program.
+    unsafe { cached_answer(ctx.skb.skb, question, answer) }
 }
 
 /// Returns the value of the longest prefix of an address in a key space; 0 if there is none.
@@ -268,26 +292,41 @@ extern "C" fn record_refusal(peer: u32, is_destination: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn allowed_entry(space: u32, high: u64, low: u64) -> u32 {
-    // Fibonacci hashing. The bytes in which addresses differ most come last, and must reach all bits of the index.
-    let hash = (u64::from_be(low) ^ high ^ u64::from(space) << 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let slot = ALLOWED_CACHE.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32);
-    let (Some(slot), Some(generation)) = (slot, GENERATION.get_ptr(0)) else {
-        return 0;
-    };
-    // SAFETY: the slot belongs to this CPU, and the generation is an aligned integer of its map. It is read before the trie, so
-    // that a simultaneous change invalidates the result.
-    let (slot, generation) = unsafe { (&mut *slot, generation.read_volatile()) };
-    if slot.generation ^ generation | slot.ip[0] ^ high | slot.ip[1] ^ low | u64::from(slot.space ^ space)
-        != 0
-    {
-        let ip = [high, low];
-        let entry = ALLOWED.get(&lpm_trie::Key::new(Key::BITS, Key::new(space, ip)));
-        *slot = Slot {
-            generation,
-            ip,
-            space,
-            value: entry.map_or(0, |entry| entry.value.into()),
-        };
+    let key = lpm_trie::Key::new(Key::BITS, Key::new(space, [high, low]));
+    ALLOWED.get(&key).map_or(0, |entry| entry.value.into())
+}
+
+/// Returns the cached answer to a question about a frame, or [`UNKNOWN`]. Any other `answer` is stored, unless a map has changed
+/// since the question was first asked.
+///
+/// # Safety
+/// `skb` is the context of the running program.
+#[unsafe(no_mangle)]
+#[inline(never)]
+unsafe extern "C" fn cached_answer(skb: *mut __sk_buff, question: u32, answer: u32) -> u32 {
+    let key = cache_key(&TcContext::new(skb), question);
+    match key.and_then(|key| flow_cache::entry(&ALLOWED_CACHE, key)) {
+        Some(Hit(slot)) if answer == UNKNOWN => return *slot,
+        Some(Hit(slot)) => *slot = answer,
+        Some(Miss(slot)) => *slot = UNKNOWN,
+        None => {}
     }
-    slot.value
+    UNKNOWN
+}
+
+/// Returns `None` unless the answer follows from the Ethernet header and the IP addresses.
+#[inline(always)]
+fn cache_key(ctx: &TcContext, question: u32) -> Option<flow_cache::Key> {
+    const HOP_LIMIT: usize = ETH_LEN + offset_of!(Ipv6Hdr, hop_limit);
+    let start = header_at::<[u8; HOP_LIMIT + 1]>(ctx.data(), ctx.data_end(), 0)?;
+    let ether_type = word(start, offset_of!(EthHdr, ether_type));
+    if ether_type == ETH_P_IPV6 && start[HOP_LIMIT] == DISCOVERY_HOP_LIMIT {
+        return None;
+    }
+    Some(flow_cache::Key {
+        eth: eth_words(start),
+        addresses: flow_cache::addresses(ctx, ether_type, ETH_LEN)?,
+        neighbour: [0; 2],
+        origin: question.into(),
+    })
 }

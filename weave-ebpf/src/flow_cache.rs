@@ -19,7 +19,8 @@ use crate::packet::{ETH_P_IP, ETH_P_IPV6, EthWords, header_at, word};
 use crate::shortcut::Shortcut;
 
 const SLOT_BITS: u32 = 9;
-const SLOTS: usize = 1 << SLOT_BITS;
+/// Number of slots of each cache and CPU.
+pub const SLOTS: usize = 1 << SLOT_BITS;
 
 /// Shortcuts for the frames that containers send.
 #[btf_map]

@@ -97,7 +97,9 @@ fn handle_vxlan<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) 
 #[inline(always)]
 fn may_hide_discovery<I: OuterIp>(ctx: &TcContext, config: &Config, outer: &Outer<I>) -> bool {
     let hop_limit = size_of::<Outer<I>>() + offset_of!(Ipv6Hdr, hop_limit);
-    allowed::is_on(config) && outer.inner.ether_type == ETH_P_IPV6 && ctx.load(hop_limit) == Ok(u8::MAX)
+    allowed::is_on(config)
+        && outer.inner.ether_type == ETH_P_IPV6
+        && ctx.load(hop_limit) == Ok(allowed::DISCOVERY_HOP_LIMIT)
 }
 
 /// Returns the packet's entry in the flow cache; `None` if the packet is for another peer, or cannot be cached.
