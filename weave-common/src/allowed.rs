@@ -118,6 +118,8 @@ pub trait Table {
     fn owns(&self, host: Self::Host, ip: Ipv6) -> bool;
     /// Returns whether an admin has granted an address to a host.
     fn is_granted(&self, host: Self::Host, ip: Ipv6) -> bool;
+    /// Returns whether an address is on a named network outside a host's scope.
+    fn is_foreign(&self, host: Self::Host, ip: Ipv6) -> bool;
     /// Returns the owner of an address, or else one of the other hosts to which it is granted.
     fn holder(&self, ip: Ipv6) -> Option<Self::Host>;
     /// Returns whether an address is the broadcast address of a subnet on this host.
@@ -347,6 +349,10 @@ impl Packet {
         }
         let may_be_anonymous = is_flood || self.kind == Kind::Arp || self.is_discovery();
         let by_source = admit_address(table, origin, self.source, may_be_anonymous);
+        // Ports keep networks apart by source address, which a granted one could pass as that of a router's client.
+        if by_source == Admission::Granted && table.is_foreign(origin, self.destination) {
+            return Admission::Refused;
+        }
         match self.kind {
             Kind::Router if by_source != Admission::Granted => Admission::Refused,
             Kind::Claim if by_source != Admission::Refused => admit_address(table, origin, self.target, true),

@@ -92,7 +92,8 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     let (mut wanted, container) = split(&args.args)?;
     wanted.extend(args.network);
     // Other attachments need no grant, and are not slowed by the check.
-    let may_need_grant = args.args.len() > 1;
+
+    let may_need_grant = args.args.len() > 1 || args.allow_source.is_some();
     let settings = Settings {
         multicast_route: !args.no_multicast_route,
         dns: !args.without_dns,

@@ -13,12 +13,15 @@ use crate::{Env, Outcome, note, out};
     after_help = "Run it on an admin. The list replaces the host's scope. Other hosts then accept from it only the networks, \
     names and labels of these projects, and tell it only of their flows. Containers without a project belong to 'default'. \
     'weave hosts --grants' shows all scopes.\n\n\
-    Examples:\n  weave scope host2 shop\n  weave scope host2 shop wiki\n  weave scope host2 --all"
+    Examples:\n  weave scope host2 shop\n  weave scope host2 --add wiki\n  weave scope host2 --all"
 )]
 pub(crate) struct ScopeArgs {
     /// Let the host run any project
     #[arg(long, conflicts_with = "projects")]
     all: bool,
+    /// Add the projects to the host's scope, instead of replacing that
+    #[arg(long, conflicts_with = "all")]
+    add: bool,
     /// Name or key of the host, as shown by 'weave hosts --keys'
     host: String,
     /// Compose projects, or other namespaces of network policy
@@ -58,11 +61,15 @@ pub(crate) struct GrantArgs {
 }
 
 pub(super) async fn scope(args: ScopeArgs, env: &Env) -> Outcome {
-    let change = ChangeGrants {
+    let mut change = ChangeGrants {
         host: args.host,
-        projects: Some(args.projects),
         ..ChangeGrants::default()
     };
+    if args.add {
+        change.add_projects = args.projects;
+    } else {
+        change.projects = Some(args.projects);
+    }
     out(&env.client().send(&change).await?.to_string());
     Ok(())
 }

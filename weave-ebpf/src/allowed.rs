@@ -189,6 +189,11 @@ impl Table for Trie {
     }
 
     #[inline(always)]
+    fn is_foreign(&self, host: u32, ip: Ipv6) -> bool {
+        look_up(Key::HIDDEN | host, ip) != 0
+    }
+
+    #[inline(always)]
     fn holder(&self, ip: Ipv6) -> Option<u32> {
         let entry = look_up(Key::HOLDERS, ip);
         (entry & Entry::HOST != 0).then_some((entry & Entry::SHORT_ID).into())

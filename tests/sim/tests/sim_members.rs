@@ -1,13 +1,14 @@
 //! Limits of a member of a cluster with host keys.
 
+use std::net::Ipv4Addr;
+
 use serde_json::json;
 use weave_networks::Request;
-use weave_sim::{ClientRequest, Daemon, World};
+use weave_sim::{ClientRequest, Daemon, World, name};
+use weave_types::address::Cidr;
 use weave_types::network::{Holder, NetworkSpec};
 
-#[test]
-fn a_member_gets_half_of_a_subnet_unless_its_quota_is_lifted() {
-    let mut world = World::with_ephemeral_token(1, 0);
+fn create_network(world: &mut World<Daemon>) -> Cidr {
     let subnet = "10.40.1.0/24".parse().unwrap();
     let spec = NetworkSpec {
         name: "shop".parse().unwrap(),
@@ -16,6 +17,13 @@ fn a_member_gets_half_of_a_subnet_unless_its_quota_is_lifted() {
     };
     world.send_request(0, ClientRequest::Network(Request::Hold(spec, Holder::User)));
     world.run(5);
+    subnet
+}
+
+#[test]
+fn a_member_gets_half_of_a_subnet_unless_its_quota_is_lifted() {
+    let mut world = World::with_ephemeral_token(1, 0);
+    let subnet = create_network(&mut world);
     let allocate = |world: &mut World<Daemon>, prefix: &str, count| {
         for number in 0..count {
             world.send_request(1, ClientRequest::AllocateIn(format!("{prefix}{number}"), subnet));
@@ -44,4 +52,52 @@ fn a_hostile_member_harms_no_other_host_and_leaves_nothing_behind() {
     let fails = |seed: &u64| std::panic::catch_unwind(|| weave_sim::hostile::run(*seed)).is_err();
     let failed = Vec::from_iter(seeds.filter(fails));
     assert!(failed.is_empty(), "seeds {failed:?}");
+}
+
+#[test]
+fn a_floating_address_stays_with_its_grant_whichever_member_claims_it() {
+    let mut world = World::with_ephemeral_token(1, 0);
+    let floating = Ipv4Addr::new(10, 35, 0, 100);
+    let grant = json!({"grant": {"host": "host1", "add": {"addresses": [floating]}}});
+    world.send_request(0, ClientRequest::Trust(grant.to_string()));
+    world.send_request(2, ClientRequest::Claim("thief".to_owned(), floating.into()));
+    world.run_until("answers", 60, |world| world.ledger.all_answered());
+    world.run(5);
+    for node in 0..3 {
+        let allowed = world.nodes[node].allowed.as_ref().unwrap();
+        assert_eq!(
+            [1, 2].map(|host| allowed.allows(name(host), floating.into())),
+            [true, false]
+        );
+    }
+}
+
+#[test]
+fn a_chosen_address_is_left_to_its_container_and_an_admin_takes_back_what_leaves_a_scope() {
+    let mut world = World::with_ephemeral_token(1, 0);
+    let subnet = create_network(&mut world);
+    let chosen = subnet.addr + 11;
+    world.send_request(1, ClientRequest::Claim("fixed".to_owned(), chosen));
+    world.run(5);
+    world.send_request(1, ClientRequest::Release("fixed".to_owned()));
+    world.run(10);
+    world.send_request(1, ClientRequest::AllocateIn("dynamic".to_owned(), subnet));
+    world.run_until("answers", 60, |world| world.ledger.all_answered());
+    assert!(
+        world
+            .ledger
+            .addresses_owned_at(1)
+            .all(|(address, _)| address != chosen)
+    );
+
+    let scope = json!({"grant": {"host": "host2", "projects": ["wiki"]}});
+    let owns_part = |world: &World<Daemon>| {
+        let ring = world.nodes[1].node().allocator().unwrap().ring();
+        ring.within(subnet.range())
+            .any(|(_, entry)| entry.peer == name(2))
+    };
+    assert!(owns_part(&world), "the host has a reserve");
+    world.send_request(0, ClientRequest::Trust(scope.to_string()));
+    world.run(30);
+    assert!(!owns_part(&world));
 }

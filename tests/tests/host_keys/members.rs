@@ -1,8 +1,9 @@
 //! What a member may do: its addresses, names, scope and grants.
 
 use anyhow::{Result, ensure};
+use serde_json::json;
 use weave_tests::lab::{Host, Lab, Plan};
-use weave_tests::policy::{apply, network_policy};
+use weave_tests::policy::{apply, denied};
 use weave_tests::process::{LIMIT, wait_for};
 
 use super::{init, join, refused, wait_output};
@@ -47,6 +48,14 @@ fn a_member_cannot_take_addresses_or_redirect_names() {
         }
         wait_answers(admin, "web", &[&own])?;
         wait_answers(admin, "example.com.weave.local", &[])?;
+        member
+            .weave(&["dns-add", &own, "-h", "localhost.weave.local"])?
+            .ok()?;
+        wait_answers(admin, "localhost.weave.local", &[&own])?;
+        admin
+            .weave(&["service", "import", "--no-check", "3322", "localhost:6000"])?
+            .ok()?;
+        wait_output(admin, "weave-ctl service list", &["127.0.0.1"])?;
         let commands = [
             "weave grant h2 --address 192.0.2.7",
             "weave grant h2 --domain example.com",
@@ -105,7 +114,14 @@ fn a_scope_limits_networks_names_labels_and_flows() {
         let (cart, cart_address) = attach(member, "cart", "shop")?;
         wait_answers(admin, "cart.shop.weave.local", &[&cart_address.to_string()])?;
         wait_answers(admin, "thief.bank.weave.local", &[])?;
-        wait_output(member, "weave-ctl doctor", &["weave scope h2 shop bank"])?;
+        wait_output(member, "weave-ctl doctor", &["weave scope h2 --add bank"])?;
+
+        // The admin's own lookups, as for an export, take no short name from the member.
+        wait_answers(admin, "cart", &[])?;
+        let chosen = member.weave(&["attach", "10.32.7.7/13", &format!("netns:{}", member.container("chosen")?.netns())])?;
+        refused(chosen, "weave grant h2 --address 10.32.7.7/32")?;
+        admin.weave(&["network", "create", "shop_sealed"])?.ok()?;
+        wait_output(member, "weave-ctl network rm shop_sealed", &["only an admin can remove it"])?;
 
         cart.wait_ping(till_address)?;
         till.wait_ping(vault_address)?;
@@ -116,17 +132,23 @@ fn a_scope_limits_networks_names_labels_and_flows() {
         let seen = member.sh("weave-ctl flows; weave-ctl ls")?;
         ensure!(!seen.contains("clerk"), "{seen}");
 
-        let mut policy = network_policy(
-            "inside",
-            "vault",
-            serde_json::json!({"ingress": [{"from": [{"podSelector": {}}]}]}),
-        );
-        policy["metadata"]["namespace"] = "bank".into();
-        apply(admin, &[policy])?;
+        let rule = json!({"action": "Deny", "from": [{"namespaces": {"matchLabels": {"kubernetes.io/metadata.name": "shop"}}}]});
+        let deny = json!({
+            "apiVersion": "policy.networking.k8s.io/v1alpha2",
+            "kind": "ClusterNetworkPolicy",
+            "metadata": {"name": "no-shop"},
+            "spec": {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": [rule]},
+        });
+        apply(admin, &[deny])?;
+        // The refused label of this container does not take it out of the scope.
+        wait_for("the denial", LIMIT, || {
+            let is_answered = thief.exec(&["ping", "-c1", "-W1", &vault_address.to_string()])?.success();
+            Ok((!is_answered && denied(lab)? > 0).then_some(()))
+        })?;
         let check = format!("weave-ctl policy check {thief_address} {vault_address}:80");
         wait_output(admin, &check, &["denied"])?;
 
-        admin.weave(&["scope", "h2", "shop", "bank"])?.ok()?;
+        admin.weave(&["scope", "h2", "--add", "bank"])?.ok()?;
         wait_answers(admin, "thief.bank.weave.local", &[&thief_address.to_string()])?;
         wait_output(member, "weave-ctl flows", &["clerk"])?;
         thief.wait_ping(vault_address)

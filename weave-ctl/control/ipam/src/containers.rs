@@ -1,6 +1,6 @@
 //! Effect of Docker's container events on the ownership of addresses (control.md 1.12).
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use tracing::info;
@@ -54,9 +54,18 @@ impl Allocator {
     /// Allocates an address in `range` that is not spared.
     pub(super) fn take_unspared(&mut self, range: Range) -> Option<Address> {
         let within = range.start..range.end.max(range.start);
-        let spared = self.containers.spared.range(within);
+        let spared = self
+            .containers
+            .spared
+            .range(within.clone())
+            .map(|(addr, _)| *addr);
+        // A member has got a single address for a container that asks for it, and may do so again.
+        let owned = self.ring.owned_ranges(self.config.name).into_iter();
+        let single =
+            owned.filter(|owned| self.has_host_keys() && owned.size() == 1 && within.contains(&owned.start));
+        let avoided = BTreeSet::from_iter(spared.chain(single.map(|owned| owned.start)));
         let mut start = range.start;
-        for end in Vec::from_iter(spared.map(|(addr, _)| *addr).chain([range.end])) {
+        for end in avoided.into_iter().chain([range.end]) {
             if start < end
                 && let Some(addr) = self.space.allocate(Range { start, end })
             {

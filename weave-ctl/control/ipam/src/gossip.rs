@@ -254,6 +254,9 @@ impl Allocator {
 
     /// Like [`Self::donate`], with the largest block that the requester may have.
     fn donate_to(&mut self, requester: PeerName, range: Range, mut count: Option<u32>) -> Option<Range> {
+        if !self.may_choose(requester, range) {
+            return None;
+        }
         loop {
             let chunk = self.donate(range, count)?;
             if self.may_receive(requester, chunk) {

@@ -87,6 +87,11 @@ pub enum IpamError {
         "this host has its share of {0}, which is half of the addresses: to lift the limit, run 'weave grant {1} --no-quota' on an admin"
     )]
     Quota(Cidr, String),
+    /// Address or subnet that a host with a scope has chosen, and the nickname of the host.
+    #[error(
+        "this host has a scope, so it cannot choose {0} outside its own networks: omit the address, or run 'weave grant {1} --address {0}' on an admin"
+    )]
+    OutOfScope(Cidr, String),
     /// Peer that another host is removing at the same time.
     #[error(
         "{1} is taking over from {0} at this moment, or has just done so; run rmpeer on one host only, and see \
@@ -274,16 +279,22 @@ impl Allocator {
             self.record(id, allocate.kind, cidr);
             return Some(Reply::Allocated(cidr));
         }
-        if let Some(error) = self.quota_error(hosts.start).filter(|_| !self.ring.is_empty()) {
+        if let Some(error) = self.limit_error(source).filter(|_| !self.ring.is_empty()) {
             return Some(Reply::Failed(error));
         }
         self.request_space(out, source);
         None
     }
 
-    /// Returns the error for a further address next to `addr`, if no donor would give it to this host.
-    fn quota_error(&self, addr: Address) -> Option<IpamError> {
-        let subnet = self.exceeded_quota(self.config.name, single(addr))?;
+    /// Returns the error for a further address of a subnet, if no donor would give it to this host.
+    fn limit_error(&self, wanted: Cidr) -> Option<IpamError> {
+        if !self.may_choose(self.config.name, wanted.range()) {
+            return Some(IpamError::OutOfScope(
+                wanted.network(),
+                self.config.nickname.clone(),
+            ));
+        }
+        let subnet = self.exceeded_quota(self.config.name, single(wanted.range().start))?;
         Some(IpamError::Quota(subnet, self.config.nickname.clone()))
     }
 
@@ -392,7 +403,7 @@ impl Allocator {
             return Some(self.claim_local(claim));
         }
         if let Some(error) = self
-            .quota_error(addr)
+            .limit_error(Cidr { addr, prefix_len: 32 })
             .filter(|_| !claim.options.no_error_on_unknown)
         {
             return Some(Err(error));

@@ -1,25 +1,32 @@
 //! Limits of the address space that a member gets in a cluster with host keys (control.md 1.21). The donor checks them, as it
 //! cannot know whether the member needs the addresses.
 
-use weave_types::address::{Cidr, Range};
+use weave_types::address::{Cidr, Range, ipv4};
 use weave_types::name::PeerName;
-use weave_types::network;
+use weave_types::network::{self, Entry};
 
 use super::allocator::Allocator;
 use super::space::span;
 
-/// Longest prefix of a named network with a quota. Whoever has asked for a smaller one may well fill it from one host.
+/// Longest prefix of a named network with a quota even if only one host uses it.
 const MAX_PREFIX_LEN: u8 = 24;
 /// Number of ring entries from which a member gets no further one.
 const MAX_ENTRIES: usize = 8192;
 
 impl Allocator {
     /// Returns the subnets of which a member owns at most half: the range, the default subnet, the pool and the named networks.
-    fn subnets_with_quota(&self) -> impl Iterator<Item = Cidr> {
+    fn subnets_with_quota(&self, host: PeerName) -> impl Iterator<Item = Cidr> {
         let default = self.source_of(self.config.default_subnet);
         let pool = network::pool(self.config.allocation_range, default);
-        let named = self.networks.in_force().map(|entry| entry.network.subnet);
-        let named = named.filter(|subnet| subnet.prefix_len <= MAX_PREFIX_LEN);
+        let is_shared = move |entry: &&Entry| {
+            entry.network.subnet.prefix_len <= MAX_PREFIX_LEN
+                || entry.users.iter().any(|user| user.peer != host)
+        };
+        let named = self
+            .networks
+            .in_force()
+            .filter(is_shared)
+            .map(|entry| entry.network.subnet);
         named
             .chain([default])
             .chain(pool)
@@ -38,9 +45,34 @@ impl Allocator {
             sizes.map(u64::from).sum::<u64>() > subnet.size() / 2 || owned.len() >= MAX_ENTRIES
         };
         let mut concerned = self
-            .subnets_with_quota()
+            .subnets_with_quota(host)
             .filter(|subnet| subnet.range().overlaps(block));
         concerned.find(is_exceeded)
+    }
+
+    /// Returns whether a host may ask for space in a range. One with a scope chooses its addresses only in its own networks:
+    /// elsewhere it could pick the address that a name or an export of another project leads to.
+    pub(super) fn may_choose(&self, host: PeerName, range: Range) -> bool {
+        let Some(host) = self
+            .members()
+            .and_then(|members| members.get(host))
+            .filter(|host| host.has_scope())
+        else {
+            return true;
+        };
+        let covers = |outer: Range, inner: Range| outer.start <= inner.start && inner.end <= outer.end;
+        let default = self.source_of(self.config.default_subnet);
+        let own = self
+            .networks
+            .in_force()
+            .filter(|entry| host.may_use_network(entry.network.name.as_str()));
+        let granted = Vec::from_iter(host.grants.addresses.iter().copied());
+        let mut chosen = own.map(|entry| entry.network.subnet).chain(ipv4(&granted));
+        // These are slots for its future networks.
+        let pool = network::pool(self.config.allocation_range, default).filter(|_| range.size() >= 256);
+        covers(range, default.range())
+            || chosen.any(|subnet| covers(subnet.range(), range))
+            || pool.is_some_and(|pool| covers(pool.range(), range))
     }
 
     /// Returns whether a host may get a block: within its quota, and in no network outside its scope.

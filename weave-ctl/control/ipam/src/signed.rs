@@ -205,9 +205,36 @@ impl Allocator {
         };
         if !self.ring.is_empty() {
             self.confirm_delegations(out);
+            self.take_back_out_of_scope(out);
         } else if members.all().nth(1).is_some() {
             // The other host may need an address while this one is down.
             self.start_bootstrap(out);
+        }
+    }
+
+    /// Takes over what members own in networks outside their scope, where they cannot use it.
+    fn take_back_out_of_scope(&mut self, out: &mut dyn ChannelContext) {
+        if self.lifecycle.read_only
+            || self.lifecycle.departed
+            || !self.is_synchronised(out)
+            || !self.is_first_signer(out)
+        {
+            return;
+        }
+        let mut taken = Vec::new();
+        for network in self.networks.in_force().map(|entry| &entry.network) {
+            for (range, entry) in self.ring.within(network.subnet.range()) {
+                let owner = self.members().and_then(|members| members.get(entry.peer));
+                if owner.is_some_and(|owner| !owner.may_use_network(network.name.as_str())) {
+                    taken.push((range, entry.peer));
+                }
+            }
+        }
+        for (range, owner) in &taken {
+            self.delegate(out, &[*range], *owner, self.config.name);
+        }
+        if !taken.is_empty() {
+            self.ring_updated(out);
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use weave_membership::members::Members;
 use weave_membership::roster::Role;
+use weave_types::address::IpNetwork;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
@@ -23,7 +24,7 @@ const TOP_LEVEL_DOMAINS: [&str; 13] = [
 /// Reason why something of a host does not count, with what the host lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    Address(IpAddr),
+    Address(IpNetwork),
     /// The name has dots, and is given without the local domain.
     Domain(String),
     Network(String),
@@ -76,7 +77,7 @@ impl Authority {
             return Err(Refusal::Never);
         }
         if !self.allowed.allows(origin, address.to_canonical()) {
-            return Err(Refusal::Address(address.to_canonical()));
+            return Err(Refusal::Address(address.to_canonical().into()));
         }
         Ok(())
     }
@@ -92,8 +93,16 @@ impl Authority {
         if scope == Scope::WeaveNet {
             return Err(Refusal::Never);
         }
+        let Some(head) = strip_domain(id.lower(), domain) else {
+            // Another name would be the answer to reverse lookups.
+            if !id.lower().eq_ignore_ascii_case(domain) || host.role != Role::Admin {
+                return Err(Refusal::Never);
+            }
+            return Ok(());
+        };
         let project = scope.project().unwrap_or(DEFAULT_PROJECT);
-        if !host.may_run(project) {
+        let is_own_name = scope == Scope::Plain && head.eq_ignore_ascii_case(&host.nickname);
+        if !host.may_run(project) && !is_own_name {
             return Err(Refusal::Project(project.to_owned()));
         }
         if let Some(network) = id.tags().network
@@ -102,7 +111,7 @@ impl Authority {
             return Err(Refusal::Network(network.name.to_string()));
         }
         // Through the search list, `example.com.weave.local` stands for `example.com`.
-        let head = strip_domain(id.lower(), domain).unwrap_or_default();
+
         if let Some((_, suffix)) = head.split_once('.') {
             let is_full_name =
                 scope.project() == Some(suffix) && !is_public_suffix(suffix) && id.tags().network.is_none();

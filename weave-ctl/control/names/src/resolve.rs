@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weave_membership::roster::Host;
 use weave_types::network::Network;
 
 use crate::authority::is_public_suffix;
@@ -137,7 +138,8 @@ impl<'a> Search<'a> {
     /// through the search list `example.com.weave.local` stands for `example.com`.
     fn may_qualify(&self, suffix: &[u8]) -> bool {
         let label = suffix.get(1..).and_then(|label| std::str::from_utf8(label).ok());
-        !self.zone.is_locked || is_single_label(suffix) && label.is_some_and(|label| !is_public_suffix(label))
+        self.zone.members.is_none()
+            || is_single_label(suffix) && label.is_some_and(|label| !is_public_suffix(label))
     }
 
     /// Tries the whole name, then `NAME.NETWORK`, then `NAME.PROJECT.DOMAIN`.
@@ -262,7 +264,12 @@ impl<'a> Search<'a> {
                 return true;
             }
         }
-        if !is_single_label(head) || !self.take(head, |one| zone.is_active(one)) {
+        // A host with a scope must not answer for another project's short name, nor make it ambiguous.
+        let is_limited = |one: &Answer| {
+            let origin = zone.members.as_ref().and_then(|members| members.get(one.origin));
+            !one.local && origin.is_some_and(Host::has_scope)
+        };
+        if !is_single_label(head) || !self.take(head, |one| zone.is_active(one) && !is_limited(one)) {
             return false;
         }
         let mut pairs = self.found.iter().zip(self.found.iter().skip(1));

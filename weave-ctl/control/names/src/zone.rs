@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use weave_membership::members::Members;
 use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
 use weave_types::network::Networks;
@@ -88,8 +89,8 @@ pub struct Zone {
     pub awaits_docker: bool,
     /// Names that may still be missing after the start.
     pub gaps: Gaps,
-    /// Whether the cluster has host keys. No project or network then stands for a domain such as `com`.
-    pub is_locked: bool,
+    /// `None` without host keys.
+    pub members: Option<Arc<Members>>,
     /// Named networks of the cluster.
     pub networks: Arc<Networks>,
 }

@@ -40,13 +40,15 @@ pub enum NetworkError {
     )]
     TooMany,
     #[error(
-        "the network {name} is outside the scope of {host}; to allow it, run 'weave grant {host} --network {name}' on an admin"
+        "the network {name} is outside the scope of {host}; on an admin, run 'weave scope {host} --add PROJECT' to let it run the network's project, or 'weave grant {host} --network {name}' for only the network"
     )]
     OutOfScope { host: String, name: NetworkName },
     #[error(
         "the networks of {host} would have more than half of {pool}; remove unused ones, or run 'weave grant {host} --no-quota' on an admin"
     )]
     Quota { host: String, pool: Cidr },
+    #[error("another host has created the network {0}, so only an admin can remove it: see 'weave hosts'")]
+    NotAdmin(NetworkName),
     #[error("there is no network {0}; 'weave network ls' lists them")]
     Unknown(NetworkName),
     /// `users` says what each host has on the network.

@@ -75,6 +75,11 @@ impl View<'_> {
             .is_none_or(|limits| limits.may_use(host, name))
     }
 
+    /// Returns whether a host may end another one's hold on a network.
+    pub(crate) fn may_remove(&self, host: PeerName, holder: PeerName) -> bool {
+        host == holder || self.limits.as_ref().is_none_or(|limits| limits.is_admin(host))
+    }
+
     /// Checks that a host may use a network besides those in the table, and the subnets in `further`.
     pub(crate) fn check_limits(
         &self,
@@ -206,7 +211,7 @@ impl Registry {
     /// # Errors
     /// If a network is outside this host's scope, or is to be removed and does not exist.
     pub fn request(&mut self, now: Now, id: RequestId, request: Request) -> Result<(), NetworkError> {
-        if let Request::Hold(NetworkSpec { name, .. }, _) | Request::Remove(name) = &request
+        if let Request::Hold(NetworkSpec { name, .. }, _) = &request
             && let Some(limits) = &self.limits
         {
             limits.check_scope(self.config.name, name)?;
@@ -332,7 +337,7 @@ impl Registry {
                 Message::Decide(network, verdict) => {
                     self.requests.on_verdict(out.now(), from, &network, &verdict)
                 }
-                Message::Remove(name) if view.may_use(from, &name) => self.holds.remove(&name),
+                Message::Remove(name) if view.may_remove(from, view.own) => self.holds.remove(&name),
                 Message::Remove(_) => {}
             }
         }

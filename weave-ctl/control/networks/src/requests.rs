@@ -279,6 +279,8 @@ impl Pending {
         let is_overdue = now >= self.since + REMOVE_TIMEOUT;
         if hosts.is_empty() {
             Ok(Step::Done(None))
+        } else if users.is_empty() && !hosts.iter().all(|host| view.may_remove(view.own, host.peer)) {
+            Err(NetworkError::NotAdmin(name))
         } else if is_overdue && users.is_empty() {
             let hosts = hosts.iter().map(|host| host.nickname.clone()).collect();
             Err(NetworkError::NotRemoved { name, hosts })

@@ -5,11 +5,14 @@ use std::net::Ipv4Addr;
 
 use weave_ipam::allocator::Allocator;
 use weave_membership::members::Members;
-use weave_membership::roster::Host;
+use weave_membership::roster::{Host, Role};
 use weave_types::address::{Cidr, IpNetwork, Range, ipv4};
 use weave_types::allowed::{AllowedAddresses, without};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::network::Networks;
+
+/// Shortest prefix of a grant that stands for floating addresses. A wider one is for a router, and is shared with its owners.
+const FLOATING_PREFIX_LEN: u8 = 28;
 
 /// State from which the table follows.
 pub(crate) struct Sources<'a> {
@@ -22,11 +25,12 @@ pub(crate) struct Sources<'a> {
 impl Sources<'_> {
     pub(crate) fn derive(&self) -> AllowedAddresses {
         let mut allowed = AllowedAddresses::default();
+        let floating = self.floating();
         for (range, owner) in self.allocator.into_iter().flat_map(Allocator::owned_ranges) {
             let Some(host) = self.members.get(owner) else {
                 continue;
             };
-            let parts = self.within_scope(host, range).into_iter();
+            let parts = self.usable(host, range, &floating).into_iter();
             let prefixes = parts
                 .flat_map(Range::cidrs)
                 .flat_map(|cidr| self.both_families(cidr));
@@ -83,10 +87,27 @@ impl Sources<'_> {
         foreign.map(|entry| entry.network.subnet)
     }
 
-    /// Returns the parts of a range that are in no network outside a host's scope.
-    fn within_scope(&self, host: &Host, mut range: Range) -> Vec<Range> {
+    /// Returns the floating addresses. Only the hosts that were granted one may use it, whichever member gets it in the ring.
+    fn floating(&self) -> BTreeSet<Cidr> {
+        let granted = Vec::from_iter(
+            self.members
+                .all()
+                .flat_map(|host| host.grants.addresses.iter().copied()),
+        );
+        let is_whole_network = |prefix: &Cidr| {
+            let network = self.networks.at(prefix.ip());
+            network.is_some_and(|entry| entry.network.subnet.prefix_len >= prefix.prefix_len)
+        };
+        let small = ipv4(&granted).filter(|prefix| prefix.prefix_len >= FLOATING_PREFIX_LEN);
+        small.filter(|prefix| !is_whole_network(prefix)).collect()
+    }
+
+    /// Returns the parts of a host's range without floating addresses, and without the networks outside its scope.
+    fn usable(&self, host: &Host, mut range: Range, floating: &BTreeSet<Cidr>) -> Vec<Range> {
+        let floating = floating.iter().copied().filter(|_| host.role != Role::Admin);
+        let holes = BTreeSet::from_iter(self.foreign_subnets(host).chain(floating).map(Cidr::range));
         let mut parts = Vec::new();
-        for hole in self.foreign_subnets(host).map(Cidr::range) {
+        for hole in holes {
             if hole.overlaps(range) {
                 let end = hole.start.max(range.start);
                 parts.push(Range { end, ..range });

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use serde_json::Value;
+use weave_membership::members::Members;
 use weave_mesh::channel::ChannelContext;
 use weave_names::entry::{Id, Readiness, Scope, Tags};
 use weave_names::gaps::Gaps;
@@ -69,13 +70,13 @@ pub struct ZoneUpdate {
     addresses: Vec<(IpAddr, Option<Id>)>,
     /// What the zone lacks from now on, if that has changed.
     gaps: Option<Gaps>,
-    is_locked: bool,
+    members: Option<Arc<Members>>,
 }
 
 impl ZoneUpdate {
     /// Writes the changes into the server's table.
     pub fn apply(self, zone: &mut Zone) {
-        zone.is_locked = self.is_locked;
+        zone.members = self.members;
         if let Some(gaps) = self.gaps {
             zone.gaps = gaps;
         }
@@ -320,7 +321,7 @@ impl NameTable {
         }
         let mut update = ZoneUpdate {
             gaps,
-            is_locked: names.authority().is_some(),
+            members: names.authority().map(|authority| Arc::clone(&authority.members)),
             ..ZoneUpdate::default()
         };
         for name in &changed.names {

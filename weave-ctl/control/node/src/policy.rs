@@ -638,6 +638,7 @@ impl Policy {
         for endpoint in self.members.remote_containers(context, records, counts) {
             world.set_holder(&endpoint.addresses, cluster.holder(&endpoint).as_ref());
         }
+        self.members.add_limited_hosts(records, &mut world);
         for (ifindex, port) in self.ports.iter() {
             let holder = port.endpoint.as_ref().and_then(|own| cluster.holder(own));
             let addresses = port.addresses();

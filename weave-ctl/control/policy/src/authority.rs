@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use weave_membership::roster::{Credentials, Digest, PublicKey, Purpose, Roster};
+use weave_types::name::PeerName;
 
 use crate::records::{Entry, Records};
 
@@ -31,6 +32,12 @@ impl Entry {
 }
 
 impl Records {
+    /// Returns the peer name of this host.
+    #[must_use]
+    pub fn own_name(&self) -> PeerName {
+        self.own
+    }
+
     /// Returns the roster, if it decides whose records count.
     #[must_use]
     pub fn locked(&self) -> Option<&Roster> {

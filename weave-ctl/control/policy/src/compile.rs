@@ -90,7 +90,7 @@ impl Compiler {
         let changed = world.changed_holders(earlier)?.into_iter();
         let change = |address: std::net::IpAddr| {
             let remote = world.remote(address);
-            let is_known = remote.workload.is_some() || remote.node.is_some() || remote.is_host;
+            let is_known = world.holders.contains_key(&address) || remote.node.is_some() || remote.is_host;
             if !is_known && !self.criteria.names(remote.addresses) {
                 return Some((remote.addresses, None));
             }

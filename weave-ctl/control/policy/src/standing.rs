@@ -85,7 +85,7 @@ impl Records {
         let limited = BTreeMap::from_iter(limited.map(|host| (host.name, host)));
         let mut all = Vec::new();
         for (host, endpoint) in self.remote_endpoints() {
-            let may_run = |host: &&Host| host.may_run(&endpoint.workload.namespace.to_ascii_lowercase());
+            let may_run = |host: &&Host| host.may_run(&endpoint.workload.namespace);
             if !counts(endpoint)
                 || standing(host) == Standing::Stranger
                 || !limited.get(&host).is_none_or(may_run)

@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weave_types::address::IpNetwork;
+
 use crate::Direction;
 use crate::block::Block;
 use crate::document::{Action, Document, NAME_LABEL, Peer, Pods};
 use crate::quarantine::Quarantine;
 use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::selector::Match;
-use crate::workload::{Labels, Port, Workload};
+use crate::workload::{Inherited, Labels, Port, Workload};
 
 /// Input of [`crate::compile`] and [`crate::explain`].
 #[derive(Debug, Default)]
@@ -18,6 +20,8 @@ pub struct World {
     pub documents: Vec<Arc<Document>>,
     /// Containers of all hosts, by address.
     pub holders: BTreeMap<IpAddr, Holder>,
+    /// Address space of the other hosts that have a scope, with a stand-in for the containers that they have not labelled.
+    pub(crate) limited: BTreeMap<Block, Arc<Workload>>,
     /// Interfaces of this host's containers, by the interface index of their port.
     pub ports: BTreeMap<u32, LocalPort>,
     /// Addresses of this host.
@@ -89,6 +93,7 @@ impl World {
                 .insert(document.id.name.clone(), document.labels.clone());
         }
         let workloads = (self.holders.values().map(|holder| &holder.workload))
+            .chain(self.limited.values())
             .chain(self.ports.values().flat_map(|port| &port.workload));
         for namespace in workloads.flat_map(|workload| workload.namespaces()) {
             if !self.namespaces.contains_key(namespace) {
@@ -109,6 +114,30 @@ impl World {
                 Some(holder) => self.holders.insert(*address, holder.clone()),
                 None => self.holders.remove(address),
             };
+        }
+    }
+
+    /// Adds address space of a host that is limited to some namespaces. A rule that denies one of them also denies the
+    /// addresses without a container there, so that the host cannot escape it by publishing no labels.
+    pub fn limit(&mut self, space: IpNetwork, host: &str, namespaces: &BTreeSet<String>) {
+        let stand_in = Workload {
+            name: format!("(unlabelled, on {host})"),
+            inherited: Inherited {
+                namespaces: namespaces.clone(),
+                ..Inherited::default()
+            },
+            ..Workload::default()
+        };
+        self.limited.insert(space.into(), Arc::new(stand_in));
+    }
+
+    /// Returns addresses that no container is known to have.
+    pub(crate) fn unlabelled(&self, addresses: Block) -> Remote<'_> {
+        let last = self.limited.range(..=addresses).next_back();
+        let enclosing = last.filter(|(space, _)| space.contains(addresses));
+        Remote {
+            workload: enclosing.map(|(_, stand_in)| &**stand_in),
+            ..Remote::outside(addresses)
         }
     }
 
@@ -135,7 +164,8 @@ impl World {
     pub(crate) fn changed_holders(&self, earlier: &Self) -> Option<Vec<IpAddr>> {
         let is_same = self.has_same_documents(earlier)
             && (&self.ports, &self.host, &self.nodes) == (&earlier.ports, &earlier.host, &earlier.nodes)
-            && (&self.bridges, &self.quarantines) == (&earlier.bridges, &earlier.quarantines);
+            && (&self.bridges, &self.quarantines) == (&earlier.bridges, &earlier.quarantines)
+            && self.limited == earlier.limited;
         let mut changed = Vec::new();
         let mut old = earlier.holders.iter().peekable();
         for (address, holder) in is_same.then_some(&self.holders)? {
@@ -318,7 +348,7 @@ impl World {
         let workload = self.workload(address);
         Remote {
             addresses: address.into(),
-            workload,
+            workload: workload.or(self.unlabelled(address.into()).workload),
             node: if workload.is_none() {
                 self.nodes.get(&address)
             } else {

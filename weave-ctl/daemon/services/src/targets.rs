@@ -15,6 +15,7 @@ use weave_linux::{NetError, container, ps};
 use weave_names::zone::{Ambiguous, Answer};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
+use weave_types::hostname::strip_domain;
 
 use super::probe::{self, Health};
 
@@ -136,7 +137,7 @@ impl Resolver {
         let mut fallback = Err(String::new());
         let mut due = Instant::now();
         loop {
-            let found = self.lookup_in_weave_dns(&target.host).await;
+            let found = self.lookup_in_weave_dns(kind, &target.host).await;
             let answers = found.clone().unwrap_or_default();
             if let Err(ambiguous) = found {
                 publish(Err(ambiguous.to_string()));
@@ -162,7 +163,7 @@ impl Resolver {
     }
 
     /// Returns the answers for a name. After a start, it waits for those that other hosts have yet to send.
-    async fn lookup_in_weave_dns(&self, host: &str) -> Result<Vec<Answer>, Ambiguous> {
+    async fn lookup_in_weave_dns(&self, kind: Kind, host: &str) -> Result<Vec<Answer>, Ambiguous> {
         let Some(domain) = &self.domain else {
             return Ok(Vec::new());
         };
@@ -173,7 +174,18 @@ impl Resolver {
         while self.node.zone().expects(host, domain) {
             sleep(PAUSE).await;
         }
-        self.node.zone().lookup(host, domain)
+        let found = self.node.zone().lookup(host, domain);
+        // With host keys, no other host decides what a name such as `localhost` means here.
+        if kind == Kind::Import && strip_domain(host, domain).is_none() && self.has_host_keys() {
+            let mut own = found.unwrap_or_default();
+            own.retain(|answer| answer.local);
+            return Ok(own);
+        }
+        found
+    }
+
+    fn has_host_keys(&self) -> bool {
+        self.node.zone().read().members.is_some()
     }
 
     /// Looks up a name that WeaveDNS lacks. The outer error means that no reliable answer is available now; the inner
@@ -188,7 +200,11 @@ impl Resolver {
         let is_ours = matches!(&self.domain, Some(domain) if name.ends_with(&format!(".{domain}")));
         // An export must not resolve to a machine in the host's search domain while its container is stopped.
         let is_external = !is_ours && !host.contains(':') && (kind == Kind::Import || host.contains('.'));
-        let unknown = "no such name in WeaveDNS, and no such attached container on this host".to_owned();
+        let mut unknown = "no such name in WeaveDNS, and no such attached container on this host".to_owned();
+        if self.has_host_keys() && !is_ours {
+            unknown +=
+                "; for a container on a host with a scope, write NAME.PROJECT with the domain of WeaveDNS";
+        }
         match container_ips {
             Ok(ips) if !ips.is_empty() => Ok(Ok(ips)),
             _ if is_external => {

@@ -54,6 +54,15 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         lines.extend(why.map(|why| format!("              {why}")));
         lines.extend(problem.run.first().map(|step| format!("  To do:      {step}")));
     }
+    let cluster = report.cluster.as_ref();
+    let own = cluster.and_then(|cluster| cluster.hosts.iter().find(|host| host.key == cluster.key));
+    let scope = own.map(|host| host.projects.as_slice()).unwrap_or_default();
+    if !scope.is_empty() {
+        lines.push(format!(
+            "  Scope:      {}; other hosts ignore the names and labels of other projects",
+            scope.join(", ")
+        ));
+    }
     lines.push(match established.len() {
         _ if !problems.is_empty() => "Next: 'weave doctor' checks again, and lists all problems.".to_owned(),
         0 if report.cluster.is_some() => {
@@ -64,6 +73,9 @@ pub fn describe(report: &Report, facts: &HostFacts) -> Joining {
         }
         0 => "Next: anyone can join this cluster. To restrict access, run 'weave stop' and 'weave init'."
             .to_owned(),
+        _ if !scope.is_empty() => {
+            "Next: in a Compose project of the scope, run 'weave compose setup'.".to_owned()
+        }
         // The proxy runs only where Docker does.
         _ if report.plugin.is_some() && report.proxy.is_some() => {
             "Next: docker run --net=weave --name NAME IMAGE".to_owned()

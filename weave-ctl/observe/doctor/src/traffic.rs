@@ -47,6 +47,7 @@ fn unallowed(view: &View<'_>, refused: &Unallowed) -> Finding {
             "if that is intended, as for a floating address, on an admin: {grant}"
         ))
         .run("for a router, grant the whole subnet behind it instead")
+        .run("for an address on a named network, check the host's scope instead: weave hosts --grants")
 }
 
 fn dropped(drops: &RisingDrops) -> Option<Finding> {

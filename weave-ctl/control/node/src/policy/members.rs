@@ -10,6 +10,7 @@ use std::time::Duration;
 use serde_json::Value;
 use weave_mesh::records::Standing;
 use weave_policy::records::{Endpoint, Records};
+use weave_policy::world::World;
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
@@ -150,6 +151,22 @@ impl Members {
             IpAddr::V4(address) => address.into(),
             IpAddr::V6(address) => self.ipv6?.implied_by(address)?,
         })
+    }
+
+    /// Adds the address space of the other hosts with a scope to a snapshot.
+    pub(super) fn add_limited_hosts(&self, records: &Records, world: &mut World) {
+        let hosts = records
+            .locked()
+            .into_iter()
+            .flat_map(|roster| roster.hosts().values());
+        let limited =
+            hosts.filter(|host| host.is_member() && host.has_scope() && host.name != records.own_name());
+        let limited = BTreeMap::from_iter(limited.map(|host| (host.name, host)));
+        for (space, owner) in self.allowed.iter().flat_map(|allowed| &allowed.owners) {
+            if let Some(host) = limited.get(owner) {
+                world.limit(*space, &host.nickname, &host.grants.projects);
+            }
+        }
     }
 
     /// Returns the containers of other hosts. Of two with one address, the one that has it comes later.

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use serde_json::{Value, json};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::Workload;
-use weave_types::address::Address;
+use weave_types::address::{Address, IpNetwork};
 use weave_types::sources::Sources;
 
 use super::{Labelling, PortChange};
@@ -49,6 +49,14 @@ impl Port {
     /// Returns the addresses that the container has been given, if its port lists them.
     pub(super) fn listed_addresses(&self) -> Option<&Vec<IpAddr>> {
         Some(&self.info.sender.as_ref()?.addresses)
+    }
+
+    /// Returns the networks from which the container may send besides its addresses.
+    pub(crate) fn further_sources(&self) -> &[IpNetwork] {
+        self.info
+            .sender
+            .as_ref()
+            .map_or(&[], |sender| sender.sources.networks())
     }
 
     pub(crate) fn workload(&self) -> Option<&Workload> {

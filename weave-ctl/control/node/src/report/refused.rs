@@ -1,6 +1,7 @@
 //! The addresses, names and projects of this host that the other hosts of a cluster with host keys refuse.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use weave_api_types::hosts::Refused;
 use weave_membership::members::Members;
@@ -18,6 +19,11 @@ pub(super) fn list(parts: &Parts, members: &Members, allowed: &AllowedAddresses)
     let Some(own) = members.credentials().own().filter(|own| own.is_member()) else {
         return Vec::new();
     };
+    let networks = parts
+        .networks
+        .as_ref()
+        .map(|registry| Arc::clone(registry.table()))
+        .unwrap_or_default();
     let mut all = BTreeSet::new();
     let mut add = |what, refusal| {
         all.insert(Refused {
@@ -26,18 +32,28 @@ pub(super) fn list(parts: &Parts, members: &Members, allowed: &AllowedAddresses)
         })
     };
     for (_, port) in parts.policy.ports().iter() {
-        let project = port
-            .workload()
-            .map(|workload| workload.namespace.to_ascii_lowercase());
+        let project = port.workload().map(|workload| workload.namespace.clone());
         if let Some(project) = project.filter(|project| !own.may_run(project)) {
             add(
                 format!("the labels of the project {project}"),
                 Refusal::Project(project),
             );
         }
+        for prefix in port
+            .further_sources()
+            .iter()
+            .filter(|prefix| !allowed.allows(own.name, prefix.ip()))
+        {
+            add(format!("packets from {prefix}"), Refusal::Address(*prefix));
+        }
         for address in port.addresses() {
             if !allowed.allows(own.name, address) {
-                add(format!("the address {address}"), Refusal::Address(address));
+                let network = networks.at(address).map(|entry| entry.network.name.to_string());
+                let foreign = network.filter(|network| !own.may_use_network(network));
+                add(
+                    format!("the address {address}"),
+                    foreign.map_or(Refusal::Address(address.into()), Refusal::Network),
+                );
             }
         }
     }

@@ -32,6 +32,9 @@ pub(super) fn changed(mut grants: Grants, change: &ChangeGrants) -> Result<Grant
         grants.projects.clear();
         update(&mut grants.projects, projects, &[], project)?;
     }
+    if !grants.projects.is_empty() {
+        update(&mut grants.projects, &change.add_projects, &[], project)?;
+    }
     update(&mut grants.addresses, &add.addresses, &remove.addresses, prefix)?;
     update(&mut grants.domains, &add.domains, &remove.domains, domain)?;
     update(&mut grants.networks, &add.networks, &remove.networks, network)?;
@@ -114,10 +117,7 @@ pub(crate) fn remedy(host: &Host, refusal: &Refusal) -> Option<String> {
         Refusal::Address(address) => format!("weave grant {name} --address {address}"),
         Refusal::Domain(domain) => format!("weave grant {name} --domain {domain}"),
         Refusal::Network(network) => format!("weave grant {name} --network {network}"),
-        Refusal::Project(project) => {
-            let projects = Vec::from_iter(host.grants.projects.iter().map(String::as_str)).join(" ");
-            format!("weave scope {name} {projects} {project}")
-        }
+        Refusal::Project(project) => format!("weave scope {name} --add {project}"),
         Refusal::Never => return None,
     })
 }

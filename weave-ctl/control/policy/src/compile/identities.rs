@@ -126,13 +126,15 @@ impl<'a> Identities<'a> {
             representatives.entry(identity).or_insert(remote);
             identity
         };
-        for block in &criteria.blocks {
-            add(Remote::outside(*block), 0);
+        let mut known = BTreeSet::new();
+        for block in criteria.blocks.iter().chain(world.limited.keys()) {
+            let remote = world.unlabelled(*block);
+            let identity = add(remote, 0);
+            known.extend(remote.workload.map(|_| identity));
         }
-        let known = world.holders.keys().chain(world.nodes.keys()).chain(&world.host);
-        let known = known
-            .map(|address| add(world.remote(*address), owner(world, *address)))
-            .collect();
+        for address in world.holders.keys().chain(world.nodes.keys()).chain(&world.host) {
+            known.insert(add(world.remote(*address), owner(world, *address)));
+        }
         Self {
             world,
             addresses,

@@ -109,6 +109,10 @@ impl Table for Checker<'_> {
         })
     }
 
+    fn is_foreign(&self, host: PeerName, ip: Ipv6) -> bool {
+        self.allowed.is_hidden(host, ip_addr(ip))
+    }
+
     fn holder(&self, ip: Ipv6) -> Option<PeerName> {
         let address = ip_addr(ip);
         self.allowed.owner(address).or_else(|| {

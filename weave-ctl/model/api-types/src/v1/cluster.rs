@@ -263,6 +263,9 @@ pub struct ChangeGrants {
     /// Projects to which the host is limited from now on: empty for no limit, null for no change.
     #[serde(default)]
     pub projects: Option<Vec<String>>,
+    /// Projects that are added to the host's scope, if it has one.
+    #[serde(default)]
+    pub add_projects: Vec<String>,
     #[serde(default)]
     pub add: Grants,
     #[serde(default)]
