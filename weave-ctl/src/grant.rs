@@ -99,7 +99,7 @@ pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
 pub(crate) async fn warn_if_refused(env: &Env) {
     let report = within(READ_TIMEOUT, env.client().report()).await;
     let cluster = report.ok().and_then(|report| report.cluster).unwrap_or_default();
-    for Refused { what, command } in cluster.refused {
+    for Refused { what, command } in cluster.refused.into_iter().filter(|_| cluster.locked) {
         let advice = match command {
             Some(command) => format!("To allow it, run '{command}' on an admin."),
             None => "Only an admin can add it.".to_owned(),

@@ -94,7 +94,7 @@ pub(crate) struct RevokeArgs {
     From then on no host accepts the password. No packet is lost.\n\nExample:\n  weave lock"
 )]
 pub(crate) struct LockArgs {
-    /// Lock even if some hosts are not enrolled; they are disconnected, and need 'weave join'
+    /// Lock even if addresses or names lack a grant, or hosts are not enrolled; those are disconnected, and need 'weave join'
     #[arg(long)]
     force: bool,
 }

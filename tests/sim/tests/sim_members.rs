@@ -101,3 +101,23 @@ fn a_chosen_address_is_left_to_its_container_and_an_admin_takes_back_what_leaves
     world.run(30);
     assert!(!owns_part(&world));
 }
+
+#[test]
+fn a_member_keeps_a_reserve_while_the_admin_is_down() {
+    let mut world = World::with_ephemeral_token(1, 0);
+    let subnet = create_network(&mut world);
+    world.crash(0);
+    world.run(5);
+    for number in 0..100 {
+        world.send_request(2, ClientRequest::AllocateIn(format!("greedy{number}"), subnet));
+    }
+    world.run(30);
+    world.send_request(1, ClientRequest::AllocateIn("modest".to_owned(), subnet));
+    world.run(1);
+    assert!(
+        world
+            .ledger
+            .addresses_owned_at(1)
+            .any(|(_, owner)| owner == "modest")
+    );
+}

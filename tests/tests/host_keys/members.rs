@@ -6,7 +6,7 @@ use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::policy::{apply, denied};
 use weave_tests::process::{LIMIT, wait_for};
 
-use super::{init, join, refused, wait_output};
+use super::{PASSWORD, init, join, refused, wait_output, wait_roles};
 
 /// Waits until a host resolves a name to exactly these addresses.
 fn wait_answers(host: &Host, name: &str, expected: &[&str]) -> Result<()> {
@@ -152,5 +152,30 @@ fn a_scope_limits_networks_names_labels_and_flows() {
         wait_answers(admin, "thief.bank.weave.local", &[&thief_address.to_string()])?;
         wait_output(member, "weave-ctl flows", &["clerk"])?;
         thief.wait_ping(vault_address)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_lock_waits_for_the_grants_that_members_need() {
+    Plan::mesh(2).without_keys().test("grants", |lab: &Lab| {
+        let (admin, member) = (lab.host(1)?, lab.host(2)?);
+        lab.launch_all(&["--password", PASSWORD])?;
+        member
+            .weave(&["dns-add", "192.0.2.7", "-h", "outside.weave.local"])?
+            .ok()?;
+        wait_answers(admin, "outside", &["192.0.2.7"])?;
+        admin.weave(&["init"])?.ok()?;
+        wait_roles(admin, "h1:admin h2:member")?;
+        let command = "weave grant h2 --address 192.0.2.7/32";
+        refused(admin.weave(&["lock"])?, command)?;
+        wait_output(member, "weave-ctl doctor", &[command])?;
+        admin.weave(&Vec::from_iter(command.split(' ').skip(1)))?.ok()?;
+        admin.weave(&["lock"])?.ok()?;
+        member
+            .weave(&["dns-add", "192.0.2.7", "-h", "later.weave.local"])?
+            .ok()?;
+        wait_answers(admin, "later", &["192.0.2.7"])?;
+        wait_answers(admin, "outside", &["192.0.2.7"])
     });
 }

@@ -320,7 +320,7 @@ impl Run {
         let statement = match self.world.rng.random_range(0..3) {
             0 => json!(Statement::admit_admin(own.public(), applicant(self.hostile))),
             1 => {
-                json!({"kind": "grant", "key": own.public(), "serial": 100, "grants": {"addresses": ["10.32.0.0/12"]}})
+                json!({"kind": "grant", "key": own.public(), "serial": 100, "change": {"add": {"addresses": ["10.32.0.0/12"]}}})
             }
             _ => json!({"kind": "revoke", "key": other, "keeps": []}),
         };

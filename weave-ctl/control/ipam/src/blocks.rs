@@ -55,7 +55,7 @@ pub(super) struct Blocks {
 
 impl Allocator {
     /// Returns the size of this host's next block in a subnet: about as many addresses as it needs there already.
-    fn block_size(&self, subnet: Cidr) -> u32 {
+    pub(super) fn block_size(&self, subnet: Cidr) -> u32 {
         let size = subnet.range().size();
         let waiting = self.pending.allocates.iter();
         let waiting = waiting.filter(|one| self.source_of(one.subnet) == subnet).count();

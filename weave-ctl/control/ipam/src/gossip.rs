@@ -227,7 +227,7 @@ impl Allocator {
         // The requester of an ephemeral host sees the new owner, and asks there.
         let receiver = self.lessor().unwrap_or(from);
         match self
-            .donate_to(from, range, count)
+            .donate_to(out, from, range, count)
             .filter(|chunk| self.grant(out, *chunk, receiver))
         {
             Some(chunk) => {
@@ -253,13 +253,19 @@ impl Allocator {
     }
 
     /// Like [`Self::donate`], with the largest block that the requester may have.
-    fn donate_to(&mut self, requester: PeerName, range: Range, mut count: Option<u32>) -> Option<Range> {
+    fn donate_to(
+        &mut self,
+        out: &dyn ChannelContext,
+        requester: PeerName,
+        range: Range,
+        mut count: Option<u32>,
+    ) -> Option<Range> {
         if !self.may_choose(requester, range) {
             return None;
         }
         loop {
             let chunk = self.donate(range, count)?;
-            if self.may_receive(requester, chunk) {
+            if self.may_receive(requester, chunk) && !self.needs_reserve(out, chunk) {
                 return Some(chunk);
             }
             self.space.extend(&[chunk]);

@@ -1,6 +1,7 @@
 //! Limits of the address space that a member gets in a cluster with host keys (control.md 1.21). The donor checks them, as it
 //! cannot know whether the member needs the addresses.
 
+use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range, ipv4};
 use weave_types::name::PeerName;
 use weave_types::network::{self, Entry};
@@ -73,6 +74,22 @@ impl Allocator {
         covers(range, default.range())
             || chosen.any(|subnet| covers(subnet.range(), range))
             || pool.is_some_and(|pool| covers(pool.range(), range))
+    }
+
+    /// Returns whether this host would be left without a reserve, now that it has taken a block out of its space. That matters
+    /// while no admin can refill it: one member could otherwise keep the containers of all others from starting.
+    pub(super) fn needs_reserve(&self, out: &dyn ChannelContext, block: Range) -> bool {
+        if !self.has_host_keys()
+            || self.is_admin(self.config.name)
+            || self.is_ephemeral()
+            || self.reachable_admin(out).is_some()
+        {
+            return false;
+        }
+        let named = self.networks.in_force().map(|entry| entry.network.subnet);
+        let mut subnets = named.chain([self.source_of(self.config.default_subnet)]);
+        let subnet = subnets.find(|subnet| subnet.range().overlaps(block));
+        subnet.is_some_and(|subnet| self.space.count_free(subnet.range()) < self.block_size(subnet) / 4)
     }
 
     /// Returns whether a host may get a block: within its quota, and in no network outside its scope.

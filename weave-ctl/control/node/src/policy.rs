@@ -251,6 +251,11 @@ impl Policy {
         is_incomplete
     }
 
+    /// Returns the containers that other hosts have published, each with its host.
+    pub(crate) fn remote_endpoints(&self) -> impl Iterator<Item = (PeerName, &Endpoint)> {
+        self.channel.records.remote_endpoints()
+    }
+
     /// Sets the addresses that each host may label in a cluster with host keys.
     pub(crate) fn set_allowed(&mut self, allowed: Arc<AllowedAddresses>) {
         self.members.allowed = Some(allowed);
@@ -444,6 +449,9 @@ impl Policy {
     /// known only by their names.
     fn given_elsewhere(&self, context: &Context<'_>) -> BTreeSet<IpAddr> {
         let mut given = self.host_addresses.clone();
+        if self.has_policies() {
+            given.extend(self.history.doubtful());
+        }
         let records = &self.channel.records;
         for endpoint in self.members.remote_containers(context, records, |_| true) {
             given.extend(&endpoint.addresses);

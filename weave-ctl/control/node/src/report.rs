@@ -1,7 +1,7 @@
 //! The node's part of the report. The daemon adds what only the kernel and its other parts know.
 
 mod paths;
-mod refused;
+pub(crate) mod refused;
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -19,11 +19,11 @@ use weave_mesh::events::Sent;
 use weave_mesh::gossip::TOPOLOGY;
 use weave_mesh::handshake::{CLASSIC, KEYS};
 use weave_mesh::status::{ConnectionStatus, Retry};
+use weave_names::authority::Authority;
 use weave_names::entry::{Id, State as NameState};
 use weave_paths::sleeve::SLEEVE;
 use weave_paths::{FASTDP, PathStatus, Paths};
 use weave_types::address::IpNetwork;
-use weave_types::allowed::AllowedAddresses;
 use weave_types::fallback::Fallback;
 use weave_types::name::{PeerName, ShortId};
 
@@ -74,7 +74,7 @@ pub(crate) struct Sources<'a> {
     pub(crate) paths: &'a Paths,
     pub(crate) keyring: &'a Keyring,
     /// `None` without host keys.
-    pub(crate) allowed: Option<&'a AllowedAddresses>,
+    pub(crate) authority: Option<Authority>,
     /// Reason why nothing can be saved.
     pub(crate) unsaved: Option<&'a str>,
 }
@@ -87,9 +87,9 @@ impl Sources<'_> {
         let mut cluster = trust.report(&around, detail, self.lease_left);
         let ours = trust.credentials().cloned();
         if let Some(cluster) = cluster.as_mut().filter(|_| detail == Detail::All)
-            && let Some((members, allowed)) = gossip.parts.trust.locked_members().zip(self.allowed)
+            && let Some(authority) = &self.authority
         {
-            cluster.refused = refused::list(&gossip.parts, members, allowed);
+            cluster.refused = refused::Refusals::of_this_host(&gossip.parts, authority);
         }
         let trees = (detail == Detail::All).then(|| gossip.mesh.broadcast_routes());
         let trees = trees.unwrap_or_default().into_iter();

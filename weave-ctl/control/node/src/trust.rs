@@ -151,6 +151,11 @@ impl Trust {
         credentials.map(|credentials| &credentials.roster)
     }
 
+    /// Returns the members, also before the lock.
+    pub(crate) fn members(&self) -> Option<&Arc<Members>> {
+        self.members.as_ref()
+    }
+
     /// Returns the members, if only keys count.
     pub(crate) fn locked_members(&self) -> Option<&Arc<Members>> {
         self.members.as_ref().filter(|members| members.is_locked())

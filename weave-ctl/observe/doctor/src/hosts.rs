@@ -52,9 +52,14 @@ fn missing_grants(cluster: &Cluster) -> Option<Finding> {
     }
     let what = BTreeSet::from_iter(cluster.refused.iter().map(|one| one.what.clone()));
     let commands = BTreeSet::from_iter(cluster.refused.iter().filter_map(|one| one.command.as_deref()));
+    let verb = if cluster.locked {
+        "refuse"
+    } else {
+        "will refuse after 'weave lock':"
+    };
     let finding = Finding::warning(
         Code::NoGrant,
-        format!("other hosts refuse {}", list(&Vec::from_iter(what))),
+        format!("other hosts {verb} {}", list(&Vec::from_iter(what))),
     )
     .why("a member may use only its own addresses, names without dots, and the projects of its scope");
     Some(commands.into_iter().fold(finding, |finding, command| {

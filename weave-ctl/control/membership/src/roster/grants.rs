@@ -29,9 +29,46 @@ pub struct Grants {
     pub has_no_quota: bool,
 }
 
+/// Change of [`Grants`]. It names only what differs, so that it undoes nothing that another admin has changed meanwhile.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Change {
+    /// New projects; `None` if they stay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scope: Option<BTreeSet<String>>,
+    #[serde(skip_serializing_if = "Grants::is_default")]
+    add: Grants,
+    #[serde(skip_serializing_if = "Grants::is_default")]
+    remove: Grants,
+}
+
 impl Grants {
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
+    }
+
+    /// Returns the grants that `other` lacks, without a scope.
+    fn without(&self, other: &Self) -> Self {
+        Self {
+            projects: BTreeSet::new(),
+            networks: &self.networks - &other.networks,
+            addresses: &self.addresses - &other.addresses,
+            domains: &self.domains - &other.domains,
+            has_no_quota: self.has_no_quota && !other.has_no_quota,
+        }
+    }
+
+    /// Applies a change.
+    pub(super) fn apply(&mut self, Change { scope, add, remove }: &Change) {
+        let projects = scope.as_ref().unwrap_or(&self.projects).clone();
+        *self = Self {
+            projects,
+            ..self.without(remove)
+        };
+        self.networks.extend(add.networks.iter().cloned());
+        self.addresses.extend(&add.addresses);
+        self.domains.extend(add.domains.iter().cloned());
+        self.has_no_quota |= add.has_no_quota;
     }
 }
 
@@ -75,9 +112,9 @@ impl Host {
 }
 
 impl Roster {
-    /// Returns the statement that replaces the scope and the grants of a host.
+    /// Returns the statement that gives a host this scope and these grants.
     #[must_use]
-    pub fn grant(&self, key: PublicKey, grants: Grants) -> Statement {
+    pub fn grant(&self, key: PublicKey, new: &Grants) -> Statement {
         let serials = self.valid.iter().filter_map(|one| match one.statement {
             Statement::Grant {
                 key: other, serial, ..
@@ -85,6 +122,55 @@ impl Roster {
             _ => None,
         });
         let serial = serials.max().unwrap_or_default().saturating_add(1);
-        Statement::Grant { key, serial, grants }
+        let old = self
+            .hosts()
+            .get(&key)
+            .map(|host| host.grants.clone())
+            .unwrap_or_default();
+        let change = Change {
+            scope: (new.projects != old.projects).then(|| new.projects.clone()),
+            add: new.without(&old),
+            remove: old.without(new),
+        };
+        Statement::Grant { key, serial, change }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use weave_types::name::PeerName;
+
+    use super::super::{Applicant, Hex, Purpose, SecretKey};
+    use super::*;
+
+    #[test]
+    fn changes_that_admins_make_apart_both_count() {
+        let [recovery, admin, member] = [1, 2, 3].map(|seed| SecretKey::from(Hex([seed; 32])));
+        let host = |number| Applicant {
+            name: PeerName::from_u64(number).unwrap(),
+            nickname: format!("host{number}"),
+        };
+        let add = |roster: &Roster, statement: Statement| {
+            let line = admin.sign(Purpose::Roster, &statement);
+            roster.with([line.as_str()].into_iter()).unwrap()
+        };
+        let created = Roster::create(&recovery, (admin.public(), host(1))).unwrap();
+        let before = add(&created, Statement::admit_member(member.public(), host(2)));
+        let limited = Grants {
+            projects: ["shop".to_owned()].into(),
+            ..Grants::default()
+        };
+        let granted = Grants {
+            domains: ["example.com".to_owned()].into(),
+            ..Grants::default()
+        };
+        let [limit, grant] = [&limited, &granted].map(|new| before.grant(member.public(), new));
+        let after = add(&add(&before, limit), grant);
+        let both = Grants {
+            projects: limited.projects,
+            ..granted
+        };
+        assert_eq!(after.member(member.public()).unwrap().grants, both);
     }
 }

@@ -61,11 +61,11 @@ pub enum Statement {
         #[serde(default, skip_serializing_if = "Grants::is_default")]
         grants: Grants,
     },
-    /// Replaces the scope and the grants of a host. The highest `serial` counts.
+    /// Changes the scope and the grants of a host. Changes apply in the order of their `serial`.
     Grant {
         key: PublicKey,
         serial: u64,
-        grants: Grants,
+        change: grants::Change,
     },
     /// Removes the signer's admissions of ephemeral hosts with numbers below `below`, unless they are in `except`.
     Expire { below: u64, except: BTreeSet<u64> },
@@ -369,7 +369,7 @@ impl Roster {
         let mut hosts = BTreeMap::new();
         let mut is_locked = false;
         let mut kept_at_lock = BTreeSet::new();
-        let mut latest_grants = BTreeMap::new();
+        let mut changes = BTreeMap::new();
         for (position, record) in valid.iter().chain(sorted.iter()).enumerate() {
             let counts = position < valid.len();
             match &record.statement {
@@ -405,8 +405,8 @@ impl Roster {
                         kept_at_lock.extend(keeps.iter());
                     }
                 }
-                Statement::Grant { key, serial, grants } if counts => {
-                    latest_grants.insert((*key, *serial, record.digest), grants);
+                Statement::Grant { key, serial, change } if counts => {
+                    changes.insert((*key, *serial, record.digest), change);
                 }
                 Statement::Create
                 | Statement::Grant { .. }
@@ -415,9 +415,9 @@ impl Roster {
                 | Statement::Seen { .. } => {}
             }
         }
-        for ((key, ..), grants) in latest_grants {
+        for ((key, ..), change) in changes {
             if let Some(host) = hosts.get_mut(&key) {
-                host.grants = grants.clone();
+                host.grants.apply(change);
             }
         }
         let contested = revocations.of.keys().filter(|key| !sure.of.contains_key(key));

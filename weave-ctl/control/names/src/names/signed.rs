@@ -8,6 +8,7 @@ use weave_membership::members::Members;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::signing::{Keys as _, Signature, Subject};
 use weave_types::Now;
+use weave_types::name::PeerName;
 
 use super::{Ids, Names, Received, is_internal};
 use crate::authority::{Authority, Refusal};
@@ -142,7 +143,8 @@ impl Names {
 
     /// Returns whether an entry is answered. This host trusts its own.
     pub(super) fn counts(&self, id: &Id) -> bool {
-        id.origin() == self.local_peer || self.refusal(id).is_none()
+        let is_allowed = |authority: &Authority| authority.check(id, &self.domain).is_ok();
+        id.origin() == self.local_peer || is_internal(id) || self.authority.as_ref().is_none_or(is_allowed)
     }
 
     /// Returns whether an entry may also lead to a further address, which its own implies.
@@ -152,15 +154,15 @@ impl Names {
         id.origin() == self.local_peer || self.authority.as_ref().is_none_or(is_allowed)
     }
 
-    fn refusal(&self, id: &Id) -> Option<Refusal> {
-        if is_internal(id) {
-            return None;
-        }
-        self.authority.as_ref()?.check(id, &self.domain).err()
-    }
-
-    /// Returns the names of this host that other hosts do not answer, with the reasons.
-    pub fn refused(&self) -> impl Iterator<Item = (&Id, Refusal)> {
-        self.own().filter_map(|id| Some((&**id, self.refusal(id)?)))
+    /// Returns the names of a host that do not count according to `authority`, with the reasons.
+    pub fn refused<'a>(
+        &'a self,
+        authority: &'a Authority,
+        host: PeerName,
+    ) -> impl Iterator<Item = (&'a Id, Refusal)> {
+        let named = self
+            .of_origin(host)
+            .filter(|(id, state)| state.is_live() && !is_internal(id));
+        named.filter_map(|(id, _)| Some((&**id, authority.check(id, &self.domain).err()?)))
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use weave_api_types::hosts::Refused;
 use weave_ipam::IfReachable;
 use weave_membership::members::Members;
 use weave_membership::roster::{Applicant, Fingerprint, PublicKey, Refusal, Roster};
@@ -11,11 +12,13 @@ use weave_mesh::core as mesh;
 use weave_mesh::message::Message;
 use weave_mesh::signing::Keys as _;
 use weave_names::authority::Authority;
+use weave_types::allowed::AllowedAddresses;
 use weave_types::connection::ConnectionError;
 use weave_types::name::PeerName;
 
 use super::Node;
 use crate::allowed::Sources;
+use crate::report::refused::Refusals;
 use crate::saving::{TargetChange, Then};
 use crate::{ConnectionCommand, Output, Reply, RequestError, RequestId, Save, Time};
 
@@ -117,21 +120,59 @@ impl Node {
         }
     }
 
+    fn derive_allowed(&self, members: &Members) -> Arc<AllowedAddresses> {
+        let sources = Sources {
+            members,
+            allocator: self.allocator(),
+            networks: &self.networks(),
+            ipv6: self.config.ipv6,
+        };
+        Arc::new(sources.derive())
+    }
+
+    /// Returns what each host may do, or before the lock what it may do afterwards; `None` without host keys.
+    pub(super) fn authority(&self) -> Option<Authority> {
+        let members = Arc::clone(self.gossip.parts.trust.members()?);
+        let in_force = self.allowed.clone().flatten();
+        let allowed = in_force.unwrap_or_else(|| self.derive_allowed(&members));
+        Some(Authority { members, allowed })
+    }
+
+    /// Checks that the lock would cut off no address and no name.
+    pub(super) fn check_grants_for_lock(&self) -> Result<(), String> {
+        let Some(authority) = self
+            .authority()
+            .filter(|authority| !authority.members.is_locked())
+        else {
+            return Ok(());
+        };
+        let refused = Refusals::of_all_hosts(&self.gossip.parts, &authority);
+        if refused.is_empty() {
+            return Ok(());
+        }
+        let describe = |Refused { what, command }| {
+            format!(
+                "\n  {what}: {}",
+                command.unwrap_or_else(|| "add it on an admin instead".to_owned())
+            )
+        };
+        let listed = String::from_iter(refused.into_iter().map(describe));
+        Err(format!(
+            "after the lock, hosts would refuse what lacks a grant:{listed}\nRun these commands, or 'weave lock --force'."
+        ))
+    }
+
     /// Outputs the addresses that each host may use, if they have changed.
     pub(super) fn announce_allowed(&mut self, time: Time) {
         if !std::mem::take(&mut self.is_allowed_stale) {
             return;
         }
-        let networks = self.networks();
-        let allowed = self.gossip.parts.trust.locked_members().map(|members| {
-            let sources = Sources {
-                members,
-                allocator: self.allocator(),
-                networks: &networks,
-                ipv6: self.config.ipv6,
-            };
-            Arc::new(sources.derive())
-        });
+        let allowed = self
+            .gossip
+            .parts
+            .trust
+            .locked_members()
+            .map(|members| self.derive_allowed(members));
         let members = self.gossip.parts.trust.locked_members().cloned();
         if let Some((names, (members, allowed))) =
             self.gossip.parts.names.as_mut().zip(members.zip(allowed.clone()))

@@ -150,6 +150,9 @@ impl Node {
                 Ok(When::Now(own.into()))
             }
             Request::Trust(request) => {
+                if matches!(request, crate::TrustRequest::Lock { force: false }) {
+                    self.check_grants_for_lock().map_err(RequestError::bad)?;
+                }
                 let (trust, around) = self.gossip.trust_with_surroundings(time);
                 let reply = trust.execute(&around, request).map_err(RequestError::bad)?;
                 self.answer_when_saved(id, reply);
@@ -238,7 +241,7 @@ impl Node {
                     identity: &self.identity,
                     paths: &self.paths,
                     keyring: &self.keyring,
-                    allowed: self.allowed.as_ref().and_then(Option::as_deref),
+                    authority: self.authority(),
                     unsaved: self.saving.failure(),
                 };
                 let report = sources.report(&mut self.gossip, detail);

@@ -93,6 +93,21 @@ impl History {
         others.cloned().collect()
     }
 
+    /// Returns the addresses that have had a container since they were last assigned.
+    pub(super) fn held(&self) -> impl Iterator<Item = IpAddr> {
+        let held = self.entries.iter().filter(|(_, entry)| !entry.holders.is_empty());
+        held.map(|(address, _)| *address)
+    }
+
+    /// Returns the addresses that some host may still attribute to an earlier container.
+    pub(super) fn doubtful(&self) -> impl Iterator<Item = IpAddr> {
+        let unconfirmed = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| !entry.unconfirmed.is_empty());
+        self.held().chain(unconfirmed.map(|(address, _)| *address))
+    }
+
     /// Returns whether [`Self::assign`] has been called with this claim.
     pub(super) fn is_assigned(&self, claim: Claim) -> bool {
         let entry = self.entries.get(&claim.address);

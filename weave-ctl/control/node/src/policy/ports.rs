@@ -169,9 +169,18 @@ impl Ports {
         let Some(mut port) = self.get(ifindex).cloned() else {
             return;
         };
-        let since = port.endpoint.as_ref().map_or(since, |known| known.since);
         match labelling {
             Labelling::Known(new) => {
+                // With other labels it counts as another container, which the hosts have to confirm.
+                let is_same = |known: &Endpoint| {
+                    let (old, new) = (&known.workload, &new.workload);
+                    known.pod.is_some() || (&old.namespace, &old.labels) == (&new.namespace, &new.labels)
+                };
+                let since = match &port.endpoint {
+                    Some(known) if is_same(known) => known.since,
+                    Some(known) => since.max(known.since.saturating_add(1)),
+                    None => since,
+                };
                 port.endpoint = Some(Endpoint { since, ..new });
                 port.unresolved = None;
             }

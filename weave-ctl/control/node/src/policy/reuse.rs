@@ -70,8 +70,25 @@ impl Policy {
         for (claim, workload) in self.new_holders() {
             self.assign(context, world, claim, Some(&workload));
         }
+        self.release_further_sources(context, world);
         let in_use = self.ports.iter().flat_map(|(_, port)| port.addresses());
         self.history.limit(&in_use.collect());
+    }
+
+    /// Asks the hosts to confirm that the vacated addresses within containers' further sources belong to nobody. Until then no
+    /// container may send from them.
+    fn release_further_sources(&mut self, context: &Context<'_>, world: &World) {
+        let networks = Vec::from_iter(self.ports.iter().flat_map(|(_, port)| port.further_sources()));
+        let is_vacated = |address: &IpAddr| {
+            networks.iter().any(|network| network.contains(*address))
+                && world.workload(*address).is_none()
+                && world.port_of(*address).is_none()
+        };
+        let instance = context.time.unix_ms;
+        for address in Vec::from_iter(self.history.held().filter(is_vacated)) {
+            self.assign(context, world, Claim { address, instance }, None);
+            self.revision += 1;
+        }
     }
 
     /// Gives an address to a container of this host, or with `None` to the host itself, and asks the hosts concerned.

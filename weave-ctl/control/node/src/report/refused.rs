@@ -1,12 +1,12 @@
-//! The addresses, names and projects of this host that the other hosts of a cluster with host keys refuse.
+//! The addresses, names and labels that the hosts of a cluster with host keys refuse, or will refuse after the lock.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::net::IpAddr;
 
 use weave_api_types::hosts::Refused;
-use weave_membership::members::Members;
-use weave_names::authority::Refusal;
-use weave_types::allowed::AllowedAddresses;
+use weave_membership::roster::Host;
+use weave_names::authority::{Authority, Refusal};
+use weave_policy::workload::Workload;
 
 use crate::parts::Parts;
 use crate::trust::grants::remedy;
@@ -14,54 +14,96 @@ use crate::trust::grants::remedy;
 /// Maximum number of things that are listed.
 const MAX_LISTED: usize = 32;
 
-/// Applies the other hosts' checks to this host's containers and names.
-pub(super) fn list(parts: &Parts, members: &Members, allowed: &AllowedAddresses) -> Vec<Refused> {
-    let Some(own) = members.credentials().own().filter(|own| own.is_member()) else {
-        return Vec::new();
-    };
-    let networks = parts
-        .networks
-        .as_ref()
-        .map(|registry| Arc::clone(registry.table()))
-        .unwrap_or_default();
-    let mut all = BTreeSet::new();
-    let mut add = |what, refusal| {
-        all.insert(Refused {
-            command: remedy(own, &refusal),
-            what,
-        })
-    };
-    for (_, port) in parts.policy.ports().iter() {
-        let project = port.workload().map(|workload| workload.namespace.clone());
-        if let Some(project) = project.filter(|project| !own.may_run(project)) {
-            add(
-                format!("the labels of the project {project}"),
-                Refusal::Project(project),
-            );
+/// Applies the receivers' checks to the containers and names of hosts.
+pub(crate) struct Refusals<'a> {
+    parts: &'a Parts,
+    authority: &'a Authority,
+    found: BTreeSet<Refused>,
+}
+
+impl<'a> Refusals<'a> {
+    /// Returns what the other hosts refuse from this one.
+    pub(crate) fn of_this_host(parts: &'a Parts, authority: &'a Authority) -> Vec<Refused> {
+        Self::list(parts, authority, false)
+    }
+
+    /// Returns the same for all hosts, as far as they have published it.
+    pub(crate) fn of_all_hosts(parts: &'a Parts, authority: &'a Authority) -> Vec<Refused> {
+        Self::list(parts, authority, true)
+    }
+
+    fn list(parts: &'a Parts, authority: &'a Authority, has_others: bool) -> Vec<Refused> {
+        let members = &authority.members;
+        let Some(own) = members.credentials().own().filter(|own| own.is_member()) else {
+            return Vec::new();
+        };
+        let found = BTreeSet::new();
+        let mut refusals = Self {
+            parts,
+            authority,
+            found,
+        };
+        refusals.check_ports(own);
+        for (origin, endpoint) in parts.policy.remote_endpoints().filter(|_| has_others) {
+            if let Some(host) = members.get(origin) {
+                refusals.check_container(host, Some(&endpoint.workload), &endpoint.addresses);
+            }
         }
-        for prefix in port
-            .further_sources()
-            .iter()
-            .filter(|prefix| !allowed.allows(own.name, prefix.ip()))
-        {
-            add(format!("packets from {prefix}"), Refusal::Address(*prefix));
+        for host in members.all().filter(|host| has_others || host.name == own.name) {
+            refusals.check_names(host);
         }
-        for address in port.addresses() {
-            if !allowed.allows(own.name, address) {
-                let network = networks.at(address).map(|entry| entry.network.name.to_string());
-                let foreign = network.filter(|network| !own.may_use_network(network));
-                add(
-                    format!("the address {address}"),
-                    foreign.map_or(Refusal::Address(address.into()), Refusal::Network),
-                );
+        refusals.found.into_iter().take(MAX_LISTED).collect()
+    }
+
+    fn add(&mut self, host: &Host, what: String, refusal: &Refusal) {
+        let command = remedy(host, refusal);
+        self.found.insert(Refused { command, what });
+    }
+
+    fn check_ports(&mut self, own: &Host) {
+        for (_, port) in self.parts.policy.ports().iter() {
+            self.check_container(own, port.workload(), &port.addresses());
+            for prefix in port.further_sources() {
+                if !self.authority.allowed.allows(own.name, prefix.ip()) {
+                    self.add(own, format!("packets from {prefix}"), &Refusal::Address(*prefix));
+                }
             }
         }
     }
-    for (id, refusal) in parts.names.iter().flat_map(|table| table.names().refused()) {
-        add(
-            format!("the name {}", id.hostname().trim_end_matches('.')),
-            refusal,
-        );
+
+    fn check_container(&mut self, host: &Host, workload: Option<&Workload>, addresses: &[IpAddr]) {
+        let project = workload.map(|workload| &workload.namespace);
+        if let Some(project) = project.filter(|project| !host.may_run(project)) {
+            self.add(
+                host,
+                format!("the labels of the project {project}"),
+                &Refusal::Project(project.clone()),
+            );
+        }
+        for &address in addresses {
+            if self.authority.allowed.allows(host.name, address) {
+                continue;
+            }
+            let entry = self
+                .parts
+                .networks
+                .as_ref()
+                .and_then(|registry| registry.table().at(address));
+            let network = entry.map(|entry| entry.network.name.to_string());
+            let foreign = network.filter(|network| !host.may_use_network(network));
+            let refusal = foreign.map_or(Refusal::Address(address.into()), Refusal::Network);
+            self.add(host, format!("the address {address}"), &refusal);
+        }
     }
-    all.into_iter().take(MAX_LISTED).collect()
+
+    fn check_names(&mut self, host: &Host) {
+        let tables = self.parts.names.iter();
+        for (id, refusal) in tables.flat_map(|table| table.names().refused(self.authority, host.name)) {
+            self.add(
+                host,
+                format!("the name {}", id.hostname().trim_end_matches('.')),
+                &refusal,
+            );
+        }
+    }
 }

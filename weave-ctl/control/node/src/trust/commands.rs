@@ -95,10 +95,18 @@ fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
     let members = Vec::from_iter(found.iter().filter(|(_, host)| host.role != Role::Revoked));
     match (members.as_slice(), found.first()) {
         ([(key, _)], _) | ([], Some((key, _))) => Ok(**key),
-        ([], None) => Err(format!("no host is called {text}: see 'weave hosts'")),
+        ([], None) => Err(format!(
+            "no host is called {text}: see 'weave hosts'. An ephemeral host that has left can return until its token is withdrawn"
+        )),
         _ => {
-            let describe =
-                |(key, host): &&(&PublicKey, &Host)| format!("\n  {key}  joined as {}", host.nickname);
+            let describe = |(key, host): &&(&PublicKey, &Host)| {
+                let state = if mesh.peer(host.name).is_some() {
+                    "up"
+                } else {
+                    "down"
+                };
+                format!("\n  {key}  joined as {}, {state}", host.nickname)
+            };
             let listed = String::from_iter(members.iter().map(describe));
             Err(format!(
                 "several hosts are called {text}. Give the whole key of one:{listed}"
@@ -132,6 +140,45 @@ fn check_absence(absence: Option<u32>, is_admin: bool) -> Result<(), String> {
         Some(seconds) if u64::from(seconds) < least => Err(format!("the absence must be at least {least}s")),
         _ => Ok(()),
     }
+}
+
+/// Checks that a host cannot shed a change of its scope by joining again, as far as this admin can tell.
+fn check_cannot_rejoin(
+    around: &Surroundings<'_>,
+    ours: &Credentials,
+    key: PublicKey,
+    host: &Host,
+) -> Result<(), String> {
+    let nickname = &host.nickname;
+    if let Some(Invitation { id, .. }) = valid_tokens_of(around, ours, key).next() {
+        return Err(format!(
+            "{nickname} could join again with its token, and get that token's scope: first run 'weave invite --withdraw {id:.8}'"
+        ));
+    }
+    match ours.roster.lessor_of(host) {
+        Some(lessor) if Some(lessor.name) != ours.own().map(|own| own.name) => Err(format!(
+            "{nickname} is ephemeral: run this on {}, which has its token",
+            lessor.nickname
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Returns this admin's tokens with which a host has joined, and which still admit hosts.
+fn valid_tokens_of<'a>(
+    around: &Surroundings<'_>,
+    ours: &'a Credentials,
+    key: PublicKey,
+) -> impl Iterator<Item = &'a Invitation> + use<'a> {
+    let now = around.now;
+    ours.invitations.iter().filter(move |one| {
+        let is_valid = one.check(now, &ours.roster).is_ok();
+        is_valid
+            && ours
+                .roster
+                .admitted_with(one.id)
+                .any(|(admitted, _)| *admitted == key)
+    })
 }
 
 /// Returns the nicknames of the members that cannot hear of a change.
@@ -283,11 +330,7 @@ impl Trust {
             **other != key && host.is_member() && after.member(**other).is_none()
         };
         let excluded = roster.hosts().iter().filter(is_excluded);
-        let has_admitted = |one: &&Invitation| {
-            let is_valid = one.check(around.now, roster).is_ok();
-            is_valid && roster.admitted_with(one.id).any(|(admitted, _)| *admitted == key)
-        };
-        let ended = ours.invitations.iter().filter(has_admitted);
+        let ended = valid_tokens_of(around, ours, key);
         Ok(Revoked {
             nickname: host.nickname.clone(),
             key: key.to_string(),
@@ -321,6 +364,11 @@ impl Trust {
         {
             return Err(ADMIN_HAS_NO_SCOPE.to_owned());
         }
+        let is_narrowed = new.projects != host.grants.projects && !new.projects.is_empty()
+            || !new.networks.is_superset(&host.grants.networks);
+        if is_narrowed {
+            check_cannot_rejoin(around, ours, key, host)?;
+        }
         let answer = HostGrants {
             nickname: host.nickname.clone(),
             projects: new
@@ -332,7 +380,7 @@ impl Trust {
             grants: grants::describe(&new),
             unreachable: unreachable(around, roster),
         };
-        if new != host.grants && !self.sign(&roster.grant(key, new)) {
+        if new != host.grants && !self.sign(&roster.grant(key, &new)) {
             return Err(FULL.to_owned());
         }
         Ok(answer.into())
