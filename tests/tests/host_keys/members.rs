@@ -151,7 +151,10 @@ fn a_scope_limits_networks_names_labels_and_flows() {
         admin.weave(&["scope", "h2", "--add", "bank"])?.ok()?;
         wait_answers(admin, "thief.bank.weave.local", &[&thief_address.to_string()])?;
         wait_output(member, "weave-ctl flows", &["clerk"])?;
-        thief.wait_ping(vault_address)
+        thief.wait_ping(vault_address)?;
+        let narrowed = admin.weave(&["scope", "h2", "bank"])?.ok()?;
+        ensure!(narrowed.contains("h2 is cut off from the network shop_default"), "{narrowed}");
+        Ok(())
     });
 }
 

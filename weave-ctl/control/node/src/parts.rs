@@ -235,11 +235,13 @@ impl Gossip {
 
     /// Returns the host keys, with what they may read of the other parts.
     pub(crate) fn trust_with_surroundings(&mut self, time: Time) -> (&mut Trust, Surroundings<'_>) {
+        let networks = self.networks();
         let now = time.unix_s();
         let owners = self.owners();
         let mesh = &self.mesh;
         let policies = &self.parts.policy.channel().records;
         let around = Surroundings {
+            networks,
             now,
             mesh,
             owners,

@@ -1,6 +1,7 @@
 //! Commands about host keys: `init` on a running cluster, `invite`, `scope`, `grant`, `revoke`, `lock` and `recover`.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weave_api_types::v1::cluster::{
@@ -16,6 +17,7 @@ use weave_membership::roster::{
 use weave_mesh::core::Mesh;
 use weave_policy::records::Records;
 use weave_types::name::PeerName;
+use weave_types::network::Networks;
 
 use super::{HostKey, Trust, grants};
 use crate::Reply;
@@ -74,6 +76,7 @@ pub(crate) struct Surroundings<'a> {
     /// Peers that own address space.
     pub(crate) owners: BTreeSet<PeerName>,
     pub(crate) policies: &'a Records,
+    pub(crate) networks: Arc<Networks>,
     /// `None` if address allocation is disabled.
     pub(crate) delegations: Option<&'a Delegations>,
 }
@@ -369,7 +372,17 @@ impl Trust {
         if is_narrowed {
             check_cannot_rejoin(around, ours, key, host)?;
         }
+        let changed = Host {
+            grants: new.clone(),
+            ..host.clone()
+        };
+        let used = around
+            .networks
+            .in_force()
+            .filter(|entry| entry.users.iter().any(|user| user.peer == host.name));
+        let used = used.map(|entry| entry.network.name.to_string());
         let answer = HostGrants {
+            refused_networks: used.filter(|network| !changed.may_use_network(network)).collect(),
             nickname: host.nickname.clone(),
             projects: new
                 .projects

@@ -280,6 +280,8 @@ pub struct HostGrants {
     /// Projects to which the host is limited; empty for no limit.
     pub projects: Vec<String>,
     pub grants: Grants,
+    /// Named networks that the host uses although they are outside its scope. Its containers there are cut off.
+    pub refused_networks: Vec<String>,
     /// Nicknames of the hosts that cannot hear of the change now.
     pub unreachable: Vec<String>,
 }
@@ -292,6 +294,13 @@ impl fmt::Display for HostGrants {
             writeln!(f, "{} is limited to: {}", self.nickname, self.projects.join(", "))?;
         }
         writeln!(f, "Grants: {}", self.grants)?;
+        for network in &self.refused_networks {
+            let host = &self.nickname;
+            writeln!(
+                f,
+                "WARNING: {host} is cut off from the network {network}. To keep it: weave grant {host} --network {network}"
+            )?;
+        }
         if self.unreachable.is_empty() {
             return Ok(());
         }
