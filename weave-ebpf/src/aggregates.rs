@@ -31,6 +31,8 @@ const ACK: u32 = 0x1000;
 const SAMPLE: u32 = 1024;
 /// Silence after which a flow without a handshake counts as a new one, in ticks.
 const SILENCE: u32 = 32 * SAMPLE;
+/// Bits of a tick in `AGGR_FLOWS` that instead tell which directions have been sampled since.
+const DIRECTIONS: u32 = 3;
 
 #[btf_map]
 pub static AGGREGATES: HashMap<AggregateKey, AggregateCounts, { MAX_AGGREGATES as usize }, ON_DEMAND> =
@@ -47,7 +49,8 @@ pub static AGGR_FLAGS: Array<u32, 2> = Array::new();
 #[btf_map]
 pub static AGGR_EVENTS: RingBuf<u32, 65536> = RingBuf::new();
 
-/// Recent flows, by their hash. The upper half of a value is more of the hash, the lower half the tick of the last sample.
+/// Recent flows, by their hash. The upper half of a value is more of the hash, the lower half the tick of the last sample
+/// with [`DIRECTIONS`].
 #[btf_map]
 pub static AGGR_FLOWS: Array<u64, { 1 << SLOT_BITS }> = Array::new();
 
@@ -91,12 +94,13 @@ fn is_sampled(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<bool> {
         _ => (word(frame, ETH_LEN + 16), word(frame, PORTS)),
     };
     let recent = Recent::find(u64::from(remote), ports, ifindex, number, flags)?;
-    Some(recent.age < SAMPLE && !is_watched()?)
+    Some(recent.is_sampled() && !is_watched()?)
 }
 
 /// Slot of a flow in `AGGR_FLOWS`.
 struct Recent {
     slot: *mut u64,
+    found: u64,
     /// Value for a sample at this moment.
     renewed: u64,
     /// Ticks since the flow's last sample; [`SILENCE`] if the slot has another flow.
@@ -114,13 +118,30 @@ impl Recent {
         let slot = AGGR_FLOWS.get_ptr_mut((hash >> (64 - SLOT_BITS)) as u32)?;
         // SAFETY: a plain helper call, and an aligned integer of a map, which all CPUs read and write as a whole.
         let (now, found) = unsafe { (bpf_jiffies64() as u32, slot.read_volatile()) };
-        let renewed = hash >> 17 << 32 | u64::from(now);
-        let age = if (found ^ renewed) >> 32 == 0 {
-            now.wrapping_sub(found as u32)
+        let now = now & !DIRECTIONS;
+        let age = if (found >> 32) as u32 == (hash >> 17) as u32 {
+            now.wrapping_sub(found as u32 & !DIRECTIONS)
         } else {
             SILENCE
         };
-        Some(Self { slot, renewed, age })
+        let period = if age < SAMPLE {
+            found
+        } else {
+            hash >> 17 << 32 | u64::from(now)
+        };
+        let renewed = period | u64::from(1 + (flags & AggregateKey::OUTBOUND));
+        Some(Self {
+            slot,
+            found,
+            renewed,
+            age,
+        })
+    }
+
+    /// Returns whether the flow has had a sample in the packet's direction lately.
+    #[inline(always)]
+    fn is_sampled(&self) -> bool {
+        self.found == self.renewed
     }
 }
 
@@ -192,17 +213,17 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
     } else {
         remote[0] ^ remote[1].rotate_left(32)
     };
-    let Recent { slot, renewed, age } = Recent::find(folded, ports, ifindex, protocol, flags)?;
+    let recent = Recent::find(folded, ports, ifindex, protocol, flags)?;
     let is_watched = is_watched()?;
-    if age >= SAMPLE {
+    if !recent.is_sampled() {
         // SAFETY: as in `Recent::find`.
-        unsafe { slot.write_volatile(renewed) };
+        unsafe { recent.slot.write_volatile(recent.renewed) };
     } else if tcp & SYN == 0 && !is_watched {
         return None;
     }
     let is_syn = tcp & (SYN | ACK) == SYN;
     // A flow without a handshake is new unless it answers a known aggregate. An echo reply is never new.
-    let mut is_new = is_syn || protocol != TCP && age >= SILENCE && (from != 0 || to == 0);
+    let mut is_new = is_syn || protocol != TCP && recent.age >= SILENCE && (from != 0 || to == 0);
     let mut key = AggregateKey {
         remote,
         ifindex,
@@ -239,13 +260,14 @@ fn observe(ctx: &TcContext, ifindex: u32, flags: u8) -> Option<()> {
         }
         if is_new {
             add(&raw mut (*counts).connections, 1);
-        } else if tcp & SYN != 0 {
+        } else if key.flags != flags {
             (*counts).accepted = (*counts).accepted.wrapping_add(1);
         } else {
             (*counts).samples = (*counts).samples.wrapping_add(1);
         }
         let armed = AGGR_FLAGS.get_ptr_mut(ARMED)?;
-        if (is_new || (*counts).connections == 0 && (*counts).samples == 1) && armed.read_volatile() != 0 {
+        let is_first = (*counts).connections == 0 && (*counts).samples.wrapping_add((*counts).accepted) == 1;
+        if (is_new || is_first) && armed.read_volatile() != 0 {
             armed.write_volatile(0);
             let _ = AGGR_EVENTS.output(&ifindex, 0);
         }
