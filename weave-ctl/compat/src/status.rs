@@ -203,7 +203,11 @@ fn router(out: &mut String, report: &Report) {
     if let Some(process) = report.process.as_ref().filter(|process| process.restarts > 0) {
         line(out, "Restarts", &process.restarted());
     }
-    line(out, "Encryption", on(router.encryption));
+    line(
+        out,
+        "Encryption",
+        encryption(router.encryption, &router.trusted_subnets),
+    );
     for step in router.password_change.iter().flat_map(PasswordChange::steps) {
         line(out, "Password", &format!("being changed. {step}"));
     }
@@ -216,6 +220,18 @@ fn router(out: &mut String, report: &Report) {
     line(out, "TrustedSubnets", &list(&router.trusted_subnets));
     if !router.peers_behind.is_empty() {
         line(out, "PeersBehind", &list(&router.peers_behind));
+    }
+}
+
+/// A password encrypts no traffic of containers if all addresses are trusted, as they are by default on Kubernetes.
+fn encryption(is_on: bool, trusted_subnets: &[String]) -> &'static str {
+    let trusts = |all: &str| trusted_subnets.iter().any(|subnet| subnet == all);
+    if !is_on {
+        "disabled"
+    } else if trusts("0.0.0.0/0") && trusts("::/0") {
+        "control plane only (the traffic of containers is not encrypted)"
+    } else {
+        "enabled"
     }
 }
 
