@@ -360,7 +360,18 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
                     .inside(|| Ok(TcpStream::connect((server.ip, 23))?))
                     .is_err()
             );
-            wait_text(host, "flows", &["5432/tcp allowed", "23/tcp no reply"])?;
+            // Nor is a datagram without an answer.
+            let (asking, answering) = (client.udp(40000)?, server.udp(5300)?);
+            asking.send_to(b"?", (server.ip, 5301))?;
+            asking.send_to(b"?", (server.ip, 5300))?;
+            answering.recv(&mut [0])?;
+            answering.send_to(b"!", (client.ip, 40000))?;
+            asking.recv(&mut [0])?;
+            wait_text(
+                host,
+                "flows",
+                &["5432/tcp allowed", "23/tcp no reply", "5301/udp"],
+            )?;
             let text = wait_for("a suggestion for which all hosts have answered", LIMIT, || {
                 let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
                 Ok((!text.contains("may be missing")).then_some(text))
@@ -368,6 +379,8 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
             ensure!(
                 text.matches("kind: NetworkPolicy").count() == 3
                     && text.contains("port: 5432")
+                    && text.contains("port: 5300")
+                    && !text.contains("port: 5301")
                     && !text.contains("port: 23")
                     && !text.contains("ipBlock"),
                 "{text}"

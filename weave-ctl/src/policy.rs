@@ -156,8 +156,8 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
             to: (to, port),
             format,
         } => {
-            let connections = inspect::Resolver::new(env).connections(&from, &to).await?;
-            within(READ_TIMEOUT, check(&client, connections, port, format)).await?;
+            let connections = inspect::Resolver::new(env).connections(&from, &to, port).await?;
+            within(READ_TIMEOUT, check(&client, connections, format)).await?;
         }
         Action::Suggest(args) => inspect::suggest(args, env).await?,
         Action::Watch { format } => watch(&client, format).await?,
@@ -193,10 +193,10 @@ fn list_text(list: &PolicyList, width: usize) -> String {
 }
 
 /// Prints the verdicts on connections, and fails if any is denied.
-async fn check(client: &Client, connections: Vec<(String, String)>, port: Port, format: Format) -> Outcome {
+async fn check(client: &Client, connections: Vec<(String, String, Port)>, format: Format) -> Outcome {
     let mut verdicts = Vec::new();
     let mut warnings = BTreeSet::new();
-    for (from, to) in connections {
+    for (from, to, port) in connections {
         let request = CheckConnection {
             from,
             to,

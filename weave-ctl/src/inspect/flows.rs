@@ -188,6 +188,12 @@ async fn follow(args: &FlowsArgs, env: &Env) -> Outcome {
     }
 }
 
+/// Commands that try a suggestion, and then enforce it.
+const APPLY: &str =
+    "    weave policy apply --audit -f FILE\n  Then enforce them:\n    weave policy apply -f FILE\n";
+const APPLY_WITH_KUBECTL: &str = "    kubectl annotate --local -f FILE weave.works/audit=true -o json | kubectl apply -f -\n  \
+    Then enforce them:\n    kubectl apply -f FILE\n";
+
 /// Print policies that allow exactly the connections of the last hour
 #[derive(Debug, clap::Args)]
 #[command(
@@ -206,14 +212,14 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
     let view = query_cluster(&env.client(), Wanted::flows(KEPT)).await?;
     let namespace = args.namespace.as_deref().map(|name| name.trim_end_matches('/'));
     let is_wanted = |end: &&End| namespace.is_none_or(|name| end.namespace == name);
-    let aggregates = view.aggregates();
+    let (aggregates, untranslated) = view.judged();
     // Jobs that have ended will run again.
     let ends = aggregates
         .iter()
         .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
     let ended = ends.filter(|end| !end.selector.is_empty());
-    let running = view.containers().map(|one| &one.end);
-    let subjects = Vec::from_iter(running.chain(ended).filter(is_wanted));
+    let running = Vec::from_iter(view.containers().map(|one| &one.end));
+    let subjects = Vec::from_iter(running.iter().copied().chain(ended).filter(is_wanted));
     if subjects.is_empty() {
         let place = namespace.map_or_else(String::new, |name| format!(" in the namespace {name}"));
         bail!("There is no container{place}: see 'weave ls'.");
@@ -228,8 +234,9 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
     let server = |address: &SocketAddr| Some((&view.holder(address.ip())?.end, address.port()));
     let exported = view.hosts.iter().flat_map(|host| &host.exported);
     let exported = Vec::from_iter(exported.filter_map(server));
-    let mut found = weave_inspect::suggest::suggest(subjects.into_iter(), &aggregates, &exported)
+    let mut found = weave_inspect::suggest::suggest(&subjects, &running, &aggregates, &exported)
         .map_err(Failure::error)?;
+    found.warnings.extend(untranslated);
     for end in skipped.into_iter().map(End::folded) {
         let warning = format!("{end} gets no policy, because its host reported no flows");
         found.warnings.insert(warning);
@@ -243,7 +250,7 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
     if args.json {
         print_json(&json!({"watched_seconds": watched, "suggestion": found}))?;
     } else {
-        let mut lines = vec![
+        let lines = [
             format!(
                 "The hosts have watched for {}. These policies deny whatever did not happen in that time, such as a nightly backup.",
                 units::duration(watched)
@@ -253,11 +260,22 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
                 found.checked,
                 found.checked + found.denied.len()
             ),
-            "Try them first: 'weave policy apply --audit -f FILE', then look for 'audit' in 'weave flows'."
-                .to_owned(),
+            "All replicas and versions of a service have the same rights.".to_owned(),
+            "Try them first, and look for 'audit' in 'weave flows':".to_owned(),
         ];
-        lines.extend(found.warnings.iter().map(|warning| format!("WARNING: {warning}")));
-        let comment = String::from_iter(lines.iter().map(|line| wrapped("  ", line)));
+        let mut comment = String::from_iter(lines.iter().map(|line| wrapped("  ", line)));
+        // Commands are not wrapped, so that they can be copied.
+        comment += if view.kubernetes.is_some() {
+            APPLY_WITH_KUBECTL
+        } else {
+            APPLY
+        };
+        comment.extend(
+            found
+                .warnings
+                .iter()
+                .map(|warning| wrapped("  ", &format!("WARNING: {warning}"))),
+        );
         let comment = String::from_iter(comment.lines().map(|line| format!("#{}\n", &line[1..])));
         out(&(comment + &found.documents.join("---\n")));
         if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {

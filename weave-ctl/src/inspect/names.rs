@@ -6,6 +6,7 @@ use std::time::Duration;
 use weave_client::within;
 use weave_inspect::messages::{ClusterView, Container, Wanted};
 use weave_inspect::resolve::Unresolved;
+use weave_inspect::services::Call;
 use weave_policy::workload::Port;
 
 use crate::{Env, Failure, container, note};
@@ -74,43 +75,70 @@ impl<'a> Resolver<'a> {
     }
 
     /// As [`Self::address`], for the connections between the replicas of two names. The addresses of each are of one network
-    /// and one family if possible.
+    /// and one family if possible. A Kubernetes Service stands for its backends.
     pub(crate) async fn connections(
         &mut self,
         from: &str,
         to: &str,
-    ) -> Result<Vec<(String, String)>, Failure> {
+        port: Port,
+    ) -> Result<Vec<(String, String, Port)>, Failure> {
         let clients = self.resolve(from, None).await?;
         let near = clients.first().map(|client| client.end.namespace.as_str());
-        let servers = self.resolve(to, near).await?;
+        let servers = match self.call(to, near, port).await? {
+            Some(call) => Vec::from_iter(call.backends.iter().map(|backend| {
+                (
+                    at_address(backend.ip()),
+                    Port {
+                        number: backend.port(),
+                        ..port
+                    },
+                )
+            })),
+            None => Vec::from_iter(self.resolve(to, near).await?.into_iter().map(|one| (one, port))),
+        };
         let choose = |own: &[IpAddr], others: &[IpAddr], name: &str| {
             let fits = |address: &&IpAddr| others.iter().any(|other| other.is_ipv4() == address.is_ipv4());
             let address = own.iter().find(fits).or(own.first());
             address.map_or_else(|| name.to_owned(), IpAddr::to_string)
         };
-        let ends = pairs(&clients, &servers).into_iter().map(|(client, server)| {
-            (
-                choose(&client.facing(server).addresses, &server.addresses, from),
-                choose(&server.facing(client).addresses, &client.addresses, to),
-            )
-        });
+        let ends = pairs(&clients, &servers)
+            .into_iter()
+            .map(|(client, (server, port))| {
+                (
+                    choose(&client.facing(server).addresses, &server.addresses, from),
+                    choose(&server.facing(client).addresses, &client.addresses, to),
+                    *port,
+                )
+            });
         Ok(ends.collect())
+    }
+
+    /// Returns the call to the Kubernetes Service that has this name. The daemon follows a ClusterIP itself.
+    async fn call(&mut self, text: &str, near: Option<&str>, port: Port) -> Result<Option<Call>, Failure> {
+        if text.parse::<IpAddr>().is_ok() {
+            return Ok(None);
+        }
+        let call = self.view().await?.call(text, near.unwrap_or_default(), port);
+        call.transpose()
+            .map_err(|broken| failure!("{}. See '{}'.", broken.what, broken.run))
+    }
+
+    async fn view(&mut self) -> Result<&ClusterView, Failure> {
+        let view = match &mut self.view {
+            Some(view) => view,
+            empty => empty.insert(super::query_cluster(&self.env.client(), Wanted::default()).await),
+        };
+        view.as_ref().map_err(Failure::clone)
     }
 
     /// Returns the replicas that have a name, or one container without addresses if the name is unknown.
     async fn resolve(&mut self, text: &str, near: Option<&str>) -> Result<Vec<Container>, Failure> {
         if let Ok(address) = text.parse() {
-            return Ok(vec![Container {
-                addresses: vec![address],
-                ..Container::default()
-            }]);
+            return Ok(vec![at_address(address)]);
         }
-        let view = match &mut self.view {
-            Some(view) => view,
-            empty => empty.insert(super::query_cluster(&self.env.client(), Wanted::default()).await),
-        };
-        let view = view.as_ref().map_err(Failure::clone)?;
-        let found = match view.resolve(&canonical(text, view, self.env).await, near) {
+        let env = self.env;
+        let view = self.view().await?;
+        let found = match view.resolve(&canonical(text, view, env).await, near) {
             Ok(found) => found,
             Err(Unresolved::Unknown) => return Ok(vec![Container::default()]),
             Err(Unresolved::Ambiguous(names)) => bail!("{text} is ambiguous: write {}", names.join(" or ")),
@@ -139,8 +167,15 @@ impl<'a> Resolver<'a> {
     }
 }
 
+fn at_address(address: IpAddr) -> Container {
+    Container {
+        addresses: vec![address],
+        ..Container::default()
+    }
+}
+
 /// Returns all pairs. Beyond [`MAX_PAIRS`], each replica is paired only with the first of the other side.
-fn pairs<'a, T>(clients: &'a [T], servers: &'a [T]) -> Vec<(&'a T, &'a T)> {
+fn pairs<'a, C, S>(clients: &'a [C], servers: &'a [S]) -> Vec<(&'a C, &'a S)> {
     let is_small = clients.len().saturating_mul(servers.len()) <= MAX_PAIRS;
     let mut pairs = Vec::new();
     for (index, client) in clients.iter().enumerate() {

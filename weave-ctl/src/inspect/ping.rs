@@ -32,7 +32,7 @@ const CONCURRENCY: usize = 4;
 pub(crate) struct PingArgs {
     /// Source: a container, service or host [default: this host]
     from: Option<String>,
-    /// Destination: a container, service, host or address; without a port, ICMP echo is used
+    /// Destination: a container, service, Kubernetes Service, host or address; without a port, ICMP echo is used
     #[arg(value_name = "TO[:PORT[/udp]]", value_parser = destination)]
     to: (String, Port),
     #[command(flatten)]
@@ -101,14 +101,14 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     let (to, port) = args.to;
     let to = names::canonical(&to, &view, env).await;
     let later = LaterView::default();
-    let pairs = Trace::new(&client, &view, &later).pairs(&from, &to);
+    let pairs = Trace::new(&client, &view, &later).pairs(&from, &to, port);
     if let Ok(pairs) = &pairs {
         view = idle::open_paths(&client, view, wanted, pairs).await?;
     }
     let trace = Trace::new(&client, &view, &later);
     let mut results = match pairs {
         Ok(pairs) => stream::iter(pairs)
-            .map(|pair| trace.clone().attempt(pair, port))
+            .map(|pair| trace.clone().attempt(pair))
             .buffered(CONCURRENCY)
             .left_stream(),
         Err(fault) => stream::iter([Attempt {

@@ -276,7 +276,7 @@ pub fn check<E: From<PolicyError>>(
         port.protocol = ICMPV6;
     }
     let direct = [(destination, port)];
-    let backends = world.services.get(&(destination, port));
+    let backends = world.services.get(&(destination, port)).map(|one| &one.backends);
     let in_order = [Direction::Egress, Direction::Ingress];
     let mut sides = Vec::new();
     for (target, port) in backends.map_or(&direct[..], Vec::as_slice) {

@@ -1,9 +1,10 @@
 //! Copy of the Kubernetes objects that network policy depends on (control.md 6.6).
 
+pub mod directory;
 mod objects;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -14,8 +15,9 @@ use crate::PolicyError;
 use crate::document::Document;
 use crate::records::Endpoint;
 use crate::workload::{Port, Workload};
-use crate::world::{Holder, World};
-use objects::{Object, Pod};
+use crate::world::{Frontend, Holder, World};
+use directory::{Node, Service, ServicePort};
+use objects::{Object, Pod, Slice};
 
 /// Annotation in which each node lists the addresses of its bridge, separated by commas.
 pub const BRIDGE_ANNOTATION: &str = "weave.works/bridge-addresses";
@@ -44,7 +46,7 @@ impl Kind {
         Self::EndpointSlice,
     ];
 
-    /// Returns whether verdicts depend on such objects. The others are kept for `weave policy check`, and are not saved.
+    /// Returns whether verdicts depend on such objects. The others are kept for commands, and are not saved.
     fn affects_rules(self) -> bool {
         !matches!(self, Self::Service | Self::EndpointSlice)
     }
@@ -290,47 +292,96 @@ impl Cluster {
         pod.is_some_and(|pod| !pod.addresses.is_empty())
     }
 
-    /// Adds the destinations that kube-proxy gives connections to Services.
+    /// Adds Services and nodes, and the destinations that kube-proxy gives connections to Services.
     pub fn add_services(&self, world: &mut World) {
-        let service = |namespace: &str, name: &str| match self.get(Kind::Service, namespace, name)? {
-            Object::Service(service) => Some(service),
-            _ => None,
-        };
+        let mut slices = BTreeMap::<_, Vec<&Slice>>::new();
+        for ((_, namespace, _), object) in self.all(Kind::EndpointSlice) {
+            if let Object::Slice(slice) = object {
+                slices.entry((namespace, &slice.service)).or_default().push(slice);
+            }
+        }
         // With IPVS the host has the addresses of all Services. Otherwise it serves such an address itself, as NodeLocal
         // DNSCache does.
         let is_local = |address: &IpAddr| world.host.contains(address);
-        let is_ipvs = service("default", "kubernetes").is_some_and(|api| api.addresses.iter().any(is_local));
-        let mut services = BTreeMap::<_, Vec<_>>::new();
-        for ((_, namespace, _), object) in self.all(Kind::EndpointSlice) {
-            let Object::Slice(slice) = object else { continue };
-            let Some(service) = service(namespace, &slice.service) else {
+        let api = self.get(Kind::Service, "default", "kubernetes");
+        let is_ipvs = matches!(api, Some(Object::Service(api)) if api.addresses.iter().any(is_local));
+        for ((_, namespace, name), object) in self.all(Kind::Service) {
+            let Object::Service(service) = object else {
                 continue;
             };
-            for (name, port, node_port) in &service.ports {
-                let Some(target) = slice.ports.get(name) else {
-                    continue;
-                };
-                let with = |number| Port { number, ..*port };
+            let slices = slices.remove(&(namespace, name)).unwrap_or_default();
+            let ports = Vec::from_iter(service.ports.iter().map(|(name, port, node_port)| ServicePort {
+                port: *port,
+                node_port: *node_port,
+                backends: backends(&slices, name),
+            }));
+            for one in &ports {
+                let with = |number| Port { number, ..one.port };
                 let at_host = world
                     .host
                     .iter()
-                    .filter_map(|host| Some((*host, with((*node_port)?))));
+                    .filter_map(|host| Some((*host, with(one.node_port?))));
                 let cluster = service
                     .addresses
                     .iter()
                     .filter(|address| is_ipvs || !is_local(address));
                 let own = cluster.chain(&service.external);
-                for frontend in own.map(|address| (*address, *port)).chain(at_host) {
-                    let has_family = |address: &&IpAddr| address.is_ipv4() == frontend.0.is_ipv4();
-                    for address in slice.ready.iter().filter(has_family) {
-                        let backend = (*address, with(*target));
-                        services.entry(frontend).or_default().push(backend);
+                for (address, port) in own.map(|address| (*address, one.port)).chain(at_host) {
+                    for backend in one
+                        .backends
+                        .iter()
+                        .filter(|backend| backend.is_ipv4() == address.is_ipv4())
+                    {
+                        let frontend = world.services.entry((address, port)).or_insert_with(|| Frontend {
+                            namespace: namespace.clone(),
+                            name: name.clone(),
+                            backends: Vec::new(),
+                        });
+                        frontend.backends.push((backend.ip(), with(backend.port())));
                     }
                 }
             }
+            world.directory.services.push(Service {
+                namespace: namespace.clone(),
+                name: name.clone(),
+                addresses: service.addresses.clone(),
+                ports,
+                endpoints: slices.iter().flat_map(|slice| &slice.ready).copied().collect(),
+            });
         }
-        world.services = services;
+        for ((_, _, name), object) in self.all(Kind::Node) {
+            if let Object::Node {
+                addresses,
+                internal,
+                bridge,
+                ..
+            } = object
+            {
+                world.directory.nodes.push(Node {
+                    name: name.clone(),
+                    addresses: addresses.clone(),
+                    internal: internal.clone(),
+                    bridge: bridge.clone(),
+                });
+            }
+        }
     }
+}
+
+/// Returns the ready endpoints of the port with this name.
+fn backends(slices: &[&Slice], port: &str) -> Vec<SocketAddr> {
+    let mut all = Vec::new();
+    for slice in slices {
+        if let Some(target) = slice.ports.get(port) {
+            all.extend(
+                slice
+                    .ready
+                    .iter()
+                    .map(|address| SocketAddr::new(*address, *target)),
+            );
+        }
+    }
+    all
 }
 
 /// Addresses of nodes and running pods, in order.

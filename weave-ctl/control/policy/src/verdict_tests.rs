@@ -186,7 +186,20 @@ fn a_service_of_pods_has_backends_which_are_all_pods() {
         (vec![], false),
     ] {
         let mut world = world([]);
-        world.services.insert((service, SQL), backends);
+        world.services.entry((service, SQL)).or_default().backends = backends;
         assert_eq!(world.is_service_of_pods(service, SQL), expected);
     }
+}
+
+#[test]
+fn a_near_miss_says_if_it_opens_more() {
+    let rule = json!({"from": [{"podSelector": {"matchLabels": {"app": "web"}}}], "ports": [{"port": 5432}]});
+    let world = world([policy("db", json!({"ingress": [rule]}))]);
+    let near_miss = |client, number| {
+        let ruling =
+            crate::explain::objection(&world, Direction::Ingress, [DB, client], Port { number, ..SQL });
+        ruling.unwrap().near_miss.unwrap()
+    };
+    assert!(near_miss(address(3), 5432).ends_with("can open more than this connection"));
+    assert!(!near_miss(WEB, 80).contains("open more"));
 }

@@ -9,6 +9,7 @@ use weave_types::address::IpNetwork;
 use crate::Direction;
 use crate::block::Block;
 use crate::document::{Action, Document, NAME_LABEL, Peer, Pods};
+use crate::kubernetes::directory::Directory;
 use crate::quarantine::Quarantine;
 use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::selector::Match;
@@ -30,12 +31,23 @@ pub struct World {
     pub(crate) nodes: BTreeMap<IpAddr, Labels>,
     /// Internal addresses of each node, by the addresses of its bridge.
     pub(crate) bridges: BTreeMap<IpAddr, Vec<IpAddr>>,
-    /// Backends of Services, by address and port. Only [`crate::explain`] has them: no rule depends on a Service.
-    pub(crate) services: BTreeMap<(IpAddr, Port), Vec<(IpAddr, Port)>>,
+    /// Services with backends, by address and port. Only commands have them: no rule depends on a Service.
+    pub services: BTreeMap<(IpAddr, Port), Frontend>,
+    /// Services and nodes by name, which also only commands have.
+    pub directory: Directory,
     /// Generated documents. They are not among `documents`, so that they reset no connection.
     pub(crate) quarantines: Vec<Quarantine>,
     /// Labels of the namespaces, by name.
     namespaces: BTreeMap<String, Labels>,
+}
+
+/// Address and port of a Kubernetes Service.
+#[derive(Debug, Default)]
+pub struct Frontend {
+    pub namespace: String,
+    pub name: String,
+    /// Destinations to which kube-proxy translates it.
+    pub backends: Vec<(IpAddr, Port)>,
 }
 
 /// Container that has an address.
@@ -304,7 +316,11 @@ impl World {
     /// Returns whether an address and port are those of a Kubernetes Service that has only pods behind it.
     #[must_use]
     pub fn is_service_of_pods(&self, address: IpAddr, port: Port) -> bool {
-        let backends = self.services.get(&(address, port)).filter(|all| !all.is_empty());
+        let backends = self
+            .services
+            .get(&(address, port))
+            .map(|one| &one.backends)
+            .filter(|all| !all.is_empty());
         backends.is_some_and(|all| all.iter().all(|(backend, _)| self.holders.contains_key(backend)))
     }
 

@@ -27,6 +27,7 @@ struct Key {
 struct Record {
     probes: u64,
     answered: bool,
+    is_counted_by_pods: bool,
     /// Connections and bytes of each minute that had any.
     minutes: VecDeque<(u32, u32, u64)>,
     /// Time of the last packet, in seconds.
@@ -46,7 +47,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// Adds the counts of `aggregate` at the time `now`, in seconds. `samples`: packets seen after the start of a flow.
+    /// Adds the counts of `aggregate` at the time `now`, in seconds. `samples`: packets of the client after the start of a flow.
     pub(crate) fn add(&mut self, now: u64, aggregate: FlowAggregate, samples: u32) {
         let client = Some(aggregate.from.clone()).filter(|end| end.kind != Kind::Outside);
         let key = Key {
@@ -68,6 +69,7 @@ impl History {
         let record = self.clients.entry(client).or_default().entry(key).or_default();
         record.seen = now;
         record.answered |= aggregate.answered;
+        record.is_counted_by_pods = aggregate.is_counted_by_pods;
         record.probes = if samples > 0 {
             0
         } else {
@@ -153,6 +155,7 @@ impl History {
                 at_client,
                 probes: record.probes,
                 answered: record.answered,
+                is_counted_by_pods: record.is_counted_by_pods,
                 connections: minutes().map(|minute| u64::from(minute.1)).sum(),
                 bytes: minutes().map(|minute| minute.2).sum(),
                 idle_seconds: now - record.seen,
@@ -184,7 +187,7 @@ pub(crate) mod tests {
                 name: name.to_owned(),
                 service,
                 selector,
-                address: None,
+                ..End::default()
             }
         };
         FlowAggregate {
@@ -196,6 +199,7 @@ pub(crate) mod tests {
             at_client: false,
             probes: 0,
             answered: true,
+            is_counted_by_pods: false,
             connections: 1,
             bytes: 0,
             idle_seconds: 0,

@@ -224,6 +224,7 @@ impl Inspector {
             domain: report.dns.map(|dns| dns.domain).unwrap_or_default(),
             hosts,
             silent,
+            kubernetes: self.0.host.config().is_kubernetes.then_some(world.directory),
         })
     }
 

@@ -30,6 +30,7 @@ mod probe;
 mod recorder;
 pub mod resolve;
 mod scope;
+pub mod services;
 pub mod suggest;
 
 pub use describe::Attachment;

@@ -98,10 +98,17 @@ impl ClusterView {
             .map_or(peer, |(_, name)| name)
     }
 
-    /// Returns each aggregate once. Both ends count it; the server's has the last word, and the client's covers what the server's has
-    /// not seen.
+    /// Returns all traffic once. A call to a Service of pods is one to the pod that got it.
     #[must_use]
     pub fn aggregates(&self) -> Vec<FlowAggregate> {
+        let mut all = self.merged();
+        all.retain(|aggregate| !aggregate.is_counted_by_pods);
+        all
+    }
+
+    /// Returns each aggregate once. Both ends count it; the server's has the last word, and the client's covers what the server's has
+    /// not seen.
+    pub(crate) fn merged(&self) -> Vec<FlowAggregate> {
         let all = self.hosts.iter().flat_map(|host| &host.aggregates).cloned();
         let (sent, received): (Vec<_>, Vec<_>) = all.partition(|aggregate| aggregate.at_client);
         let sent = summed(sent, End::clone);

@@ -11,6 +11,7 @@ use weave_api_types::v1::policy::ProtocolPort;
 use weave_api_types::v1::schema;
 use weave_api_types::v1::{Access, Route};
 use weave_doctor::Severity;
+use weave_policy::kubernetes::directory::Directory;
 use weave_policy::workload::{Labels, Port, Workload};
 use weave_types::address::Cidr;
 
@@ -34,6 +35,10 @@ const CHANGING_LABELS: [&str; 7] = [
     "index",
     "weave.",
 ];
+/// Parts of the keys of further labels that do not tell one workload from another.
+const INCIDENTAL_LABELS: [&str; 5] = ["version", "chart", "job-name", "topology", "com.docker."];
+/// Maximum number of [`End::labels`].
+const MAX_LABELS: usize = 16;
 
 /// Runs a test in a container on any host.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
@@ -92,6 +97,10 @@ pub struct ClusterView {
     pub elsewhere: Vec<Container>,
     /// Domain of WeaveDNS; empty if it is disabled.
     pub domain: String,
+    /// Services and nodes, if this host is a Kubernetes node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub kubernetes: Option<Directory>,
 }
 
 /// Host that has not answered.
@@ -297,7 +306,7 @@ pub enum ContainerState {
 #[serde(default)]
 pub struct End {
     pub kind: Kind,
-    /// Empty unless it is a container.
+    /// Empty unless it is a container or a Service.
     pub namespace: String,
     /// Name of the container or host, or else the address.
     pub name: String,
@@ -307,6 +316,10 @@ pub struct End {
     #[serde(skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub selector: Labels,
+    /// Its other lasting labels, which may tell it from workloads with the same selector.
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub labels: Labels,
     /// Its address, in an aggregate whose end has no such labels.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Ip>)]
@@ -320,6 +333,10 @@ pub enum Kind {
     Container,
     /// Host of the container at the other end.
     Host,
+    /// Kubernetes Service, whose backends network policy judges.
+    Service,
+    /// Kubernetes node.
+    Node,
     #[default]
     Outside,
 }
@@ -328,11 +345,19 @@ impl End {
     pub(crate) fn of(workload: &Workload) -> Self {
         let mut selector = workload.labels.clone();
         selector.retain(|_, value| !["", "*"].contains(&value.as_str()));
+        let mut labels = selector.clone();
         let naming = SERVICE_LABELS.into_iter().find(|key| selector.contains_key(*key));
         selector.retain(|key, _| match naming {
             Some(naming) => key == naming || key == COMPONENT_LABEL,
             None => !CHANGING_LABELS.iter().any(|part| key.contains(part)),
         });
+        let is_incidental = |key: &str| {
+            CHANGING_LABELS
+                .iter()
+                .chain(&INCIDENTAL_LABELS)
+                .any(|part| key.contains(part))
+        };
+        labels.retain(|key, _| !selector.contains_key(key) && !is_incidental(key));
         let name = workload.name.strip_prefix("netns:").unwrap_or(&workload.name);
         let service = match (
             naming.and_then(|key| selector.get(key)),
@@ -348,6 +373,7 @@ impl End {
             name: name.to_owned(),
             service,
             selector,
+            labels: labels.into_iter().take(MAX_LABELS).collect(),
             address: None,
         }
     }
@@ -382,6 +408,7 @@ impl End {
     pub fn folded(&self) -> Self {
         Self {
             name: self.service.clone(),
+            labels: Labels::new(),
             address: None,
             ..self.clone()
         }
@@ -395,6 +422,8 @@ impl fmt::Display for End {
                 write!(f, "{}/{}", self.namespace, self.name)
             }
             Kind::Host => write!(f, "host {}", self.name),
+            Kind::Service => write!(f, "Service {}/{}", self.namespace, self.name),
+            Kind::Node => write!(f, "node {}", self.name),
             _ => f.write_str(&self.name),
         }
     }
@@ -414,8 +443,11 @@ pub struct FlowAggregate {
     pub connections: u64,
     /// Number of them that `weave ping` has made; 0 if the aggregate has had lasting traffic.
     pub probes: u64,
-    /// Whether a TCP server has accepted any, or the aggregate has had lasting traffic.
+    /// Whether the server has sent anything but a reset.
     pub answered: bool,
+    /// Whether the server is a Service whose pods count the same traffic.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_counted_by_pods: bool,
     /// Length of the frames in both directions, while somebody watched.
     pub bytes: u64,
     /// Time since the last packet, to about ten seconds.

@@ -168,9 +168,7 @@ impl<'a> Recorder<'a> {
         let range = self.config.range.map(|range| range.range());
         block_in_place(|| {
             for one in all {
-                let Some(aggregate) = self.named([&world, &earlier], &one) else {
-                    continue;
-                };
+                let aggregate = self.named([&world, &earlier], &one);
                 let is_new = |end: &End| match (end.kind, end.address) {
                     (Kind::Container, _) => end.namespace.is_empty(),
                     (Kind::Outside, Some(IpAddr::V4(address))) => {
@@ -201,8 +199,8 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    /// Returns the aggregate of an entry; `None` if its target is a Kubernetes Service, whose pods count it themselves.
-    fn named(&self, worlds: [&World; 2], counted: &Counted) -> Option<FlowAggregate> {
+    /// Returns the aggregate of an entry.
+    fn named(&self, worlds: [&World; 2], counted: &Counted) -> FlowAggregate {
         let Counted { key, counts, .. } = counted;
         let [world, _] = worlds;
         let other = ip_addr(key.remote);
@@ -212,9 +210,11 @@ impl<'a> Recorder<'a> {
             protocol: key.protocol,
             number: key.port,
         };
-        if at_client && !denied && world.is_service_of_pods(other, port) {
-            return None;
-        }
+        // The port counts before kube-proxy translates. Denied packets are counted afterwards.
+        let service = world
+            .services
+            .get(&(other, port))
+            .filter(|_| at_client && !denied);
         let ports = || worlds.iter().filter_map(|world| world.ports.get(&key.ifindex));
         let mut addresses = ports().flat_map(|port| &port.addresses).copied();
         let own = addresses.find(|own| own.is_ipv4() == other.is_ipv4());
@@ -223,10 +223,14 @@ impl<'a> Recorder<'a> {
             (None, Some(own)) => End::named(Kind::Container, &own),
             (None, None) => End::named(Kind::Container, &"(ended)"),
         };
-        let remote = match worlds.iter().find_map(|world| world.workload(other)) {
-            Some(workload) => End::of(workload),
-            None if world.host.contains(&other) => End::named(Kind::Host, &self.name),
-            None => End::named(Kind::Outside, &other),
+        let remote = match (service, worlds.iter().find_map(|world| world.workload(other))) {
+            (Some(service), _) => End {
+                namespace: service.namespace.clone(),
+                ..End::named(Kind::Service, &service.name)
+            },
+            (None, Some(workload)) => End::of(workload),
+            (None, None) if world.host.contains(&other) => End::named(Kind::Host, &self.name),
+            (None, None) => End::named(Kind::Outside, &other),
         };
         let [local, remote] = [(local, own), (remote, Some(other))].map(|(end, address)| End {
             address: if end.selector.is_empty() { address } else { None },
@@ -235,7 +239,11 @@ impl<'a> Recorder<'a> {
         let objection = |direction, ends| explain::objection(world, direction, ends, port);
         let is_fitting = |ruling: &explain::Ruling| denied != ruling.is_audit();
         let why = own.and_then(|own| {
-            if at_client {
+            if let Some(service) = service {
+                let mut backends = service.backends.iter();
+                backends
+                    .find_map(|(to, port)| explain::objection(world, Direction::Egress, [own, *to], *port))
+            } else if at_client {
                 // The server's objection counts if its host does not tell of the aggregate.
                 objection(Direction::Egress, [own, other])
                     .filter(is_fitting)
@@ -260,7 +268,7 @@ impl<'a> Recorder<'a> {
         } else {
             (remote, local)
         };
-        Some(FlowAggregate {
+        FlowAggregate {
             from,
             to,
             port,
@@ -268,12 +276,13 @@ impl<'a> Recorder<'a> {
             at_client,
             connections: counts.connections,
             probes: counted.is_probe.into(),
-            answered: counts.accepted > 0 || counts.samples > 0 && counts.connections == 0,
+            answered: counts.accepted > 0,
+            is_counted_by_pods: service.is_some() && world.is_service_of_pods(other, port),
             bytes: counts.bytes,
             idle_seconds: 0,
             rule,
             is_audit,
             near_miss,
-        })
+        }
     }
 }

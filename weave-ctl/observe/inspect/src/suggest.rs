@@ -1,5 +1,7 @@
 //! Network policies that allow exactly the aggregates that were seen. No I/O.
 
+mod workloads;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
@@ -11,7 +13,14 @@ use weave_policy::workload::{Labels, Port, Workload, has_ports, protocol_name};
 use weave_policy::world::{Holder, World};
 use weave_policy::{PolicyError, yaml};
 
+use crate::merge::some_of;
 use crate::messages::{End, FlowAggregate, Kind};
+use workloads::Workloads;
+
+/// Port of WeaveDNS, which containers reach without a rule.
+const DNS_PORT: u16 = 53;
+/// Maximum length of the part of a document's name that names the service.
+const MAX_NAME: usize = 50;
 
 /// Result of [`suggest`].
 #[derive(Debug, Default, Serialize)]
@@ -30,14 +39,40 @@ pub struct Suggestion {
 type Rules = BTreeMap<String, BTreeSet<Port>>;
 
 /// Writes a NetworkPolicy for the service of each of `subjects`, and checks it against the allowed ones of `aggregates`. `exported`
-/// are the ports that `weave service` opens to everybody.
+/// are the ports that `weave service` opens to everybody, and `running` all containers that a selector could match.
 ///
 /// # Errors
 /// Fails if a name or label is not valid in a document.
-pub fn suggest<'a>(
-    subjects: impl Iterator<Item = &'a End>,
+pub fn suggest(
+    subjects: &[&End],
+    running: &[&End],
     aggregates: &[FlowAggregate],
     exported: &[(&End, u16)],
+) -> Result<Suggestion, PolicyError> {
+    let ends = aggregates
+        .iter()
+        .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
+    let workloads = Workloads::new(ends.chain(subjects.iter().chain(running).copied()));
+    let subjects = Vec::from_iter(subjects.iter().map(|end| workloads.narrowed(end)));
+    let exported = Vec::from_iter(
+        exported
+            .iter()
+            .map(|(end, port)| (workloads.narrowed(end), *port)),
+    );
+    let aggregates = Vec::from_iter(aggregates.iter().map(|aggregate| FlowAggregate {
+        from: workloads.narrowed(&aggregate.from),
+        to: workloads.narrowed(&aggregate.to),
+        ..aggregate.clone()
+    }));
+    write(&subjects, &aggregates, &exported, &workloads)
+}
+
+/// As [`suggest`], for ends that have their final selectors.
+fn write(
+    subjects: &[End],
+    aggregates: &[FlowAggregate],
+    exported: &[(End, u16)],
+    workloads: &Workloads<'_>,
 ) -> Result<Suggestion, PolicyError> {
     let mut result = Suggestion::default();
     let mut services = BTreeMap::<_, (&str, [Rules; 2])>::new();
@@ -55,7 +90,7 @@ pub fn suggest<'a>(
         if let Some((_, [ingress, _])) = services.get_mut(&(&end.namespace, &end.selector)) {
             let seen = aggregates
                 .iter()
-                .filter(|aggregate| aggregate.to == **end)
+                .filter(|aggregate| aggregate.to == *end)
                 .map(|aggregate| aggregate.port);
             let mut ports = BTreeSet::from_iter(seen.filter(|port| port.number == *number));
             ports.insert(Port {
@@ -73,6 +108,7 @@ pub fn suggest<'a>(
         }
     }
     let mut covered = Vec::new();
+    let mut unanswered = BTreeMap::<End, BTreeSet<String>>::new();
     for aggregate in aggregates.iter().filter(|aggregate| !aggregate.denied) {
         let mut is_covered = false;
         let what = format!(
@@ -89,18 +125,22 @@ pub fn suggest<'a>(
                 continue;
             };
             let warning = match other.kind {
-                Kind::Host if direction == 1 => None,
+                Kind::Host if direction == 1 && aggregate.port.number == DNS_PORT => None,
                 _ if aggregate.probes > 0 && aggregate.probes >= aggregate.connections => {
                     Some(format!("{what} is not allowed: only 'weave ping' has used it"))
                 }
-                _ if aggregate.port.protocol == TCP && !aggregate.answered => Some(format!(
-                    "connections of {} that no server has accepted are not allowed",
-                    aggregate.from.folded()
-                )),
+                _ if has_ports(aggregate.port.protocol) && !aggregate.answered => {
+                    let server = format!("{} {}", aggregate.to.folded(), aggregate.port);
+                    unanswered
+                        .entry(aggregate.from.folded())
+                        .or_default()
+                        .insert(server);
+                    None
+                }
                 _ if other.selector.is_empty() && other.address.is_none() => Some(format!(
                     "{what} is not allowed: one end was gone before it had a name"
                 )),
-                Kind::Host => Some(format!(
+                Kind::Host if direction == 0 => Some(format!(
                     "{} has clients on its host, which need no rule; those that the host masquerades need an ipBlock",
                     own.folded()
                 )),
@@ -119,6 +159,9 @@ pub fn suggest<'a>(
                         Kind::Container => {
                             Some(format!("{other} has no labels, so it is allowed by its address"))
                         }
+                        Kind::Host | Kind::Node => Some(format!(
+                            "{what} is allowed by the address of {other}: if other machines may take its place, widen that ipBlock to their subnet"
+                        )),
                         _ => Some(format!(
                             "{} talks with addresses of no known container: check its ipBlocks",
                             own.folded()
@@ -130,11 +173,22 @@ pub fn suggest<'a>(
         }
         covered.extend(is_covered.then_some(aggregate));
     }
+    for (client, servers) in unanswered {
+        result.warnings.insert(format!(
+            "{client} got no answer from {}, so that is not allowed; traffic in one direction, such as logs over UDP, needs a rule of your own",
+            some_of(servers)
+        ));
+    }
+    let peers = covered
+        .iter()
+        .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
+    result.warnings.extend(workloads.overlaps(peers.chain(subjects)));
     let mut taken = BTreeSet::new();
     for ((namespace, selector), (service, [ingress, egress])) in services {
         let name = service
             .to_lowercase()
             .replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+        let name = format!("{name:.MAX_NAME$}");
         let name = format!("seen-{}", name.trim_matches('-'));
         let mut names = std::iter::once(name.clone()).chain((2..).map(|number| format!("{name}-{number}")));
         let name = names
@@ -149,6 +203,9 @@ pub fn suggest<'a>(
             section("egress", "to", &egress),
         ));
     }
+    // A call to a Service is also counted by the pod that got it.
+    covered.sort_by_cached_key(|aggregate| aggregate.key());
+    covered.dedup_by_key(|aggregate| aggregate.key());
     check(&mut result, &covered)?;
     Ok(result)
 }
@@ -209,7 +266,7 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
         let address = *addresses.entry(end).or_insert(next.into());
         let workload = Arc::new(Workload {
             namespace: end.namespace.clone(),
-            labels: end.selector.clone(),
+            labels: end.all_labels(),
             ..Workload::default()
         });
         world.set_holder(&[address], Some(&Holder { workload, instance }));
@@ -263,7 +320,8 @@ mod tests {
             },
         ]);
         let result = suggest(
-            [&aggregates[0].from, &aggregates[1].from, &aggregates[0].to].into_iter(),
+            &[&aggregates[0].from, &aggregates[1].from, &aggregates[0].to],
+            &[],
             &aggregates,
             &[(&aggregates[0].from, 80)],
         )
@@ -287,5 +345,73 @@ mod tests {
         };
         check(&mut strict, &[&aggregates[4], &aggregate("web-1", "db", 80)]).unwrap();
         assert_eq!(strict.denied.len(), 2);
+    }
+
+    fn labelled(name: &str, labels: &[(&str, &str)]) -> End {
+        End::of(&Workload {
+            name: name.to_owned(),
+            namespace: "shop".to_owned(),
+            labels: labels
+                .iter()
+                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+                .collect(),
+            ..Workload::default()
+        })
+    }
+
+    #[test]
+    fn workloads_with_one_name_stay_apart_or_are_reported() {
+        let web = |name, env, version| {
+            labelled(
+                name,
+                &[("app", "web"), ("env", env), ("version", version), ("team", "a")],
+            )
+        };
+        let [old, new, test] = [
+            web("old", "prod", "1"),
+            web("new", "prod", "2"),
+            web("test", "test", "2"),
+        ];
+        let call = |from: &End| FlowAggregate {
+            from: from.clone(),
+            ..aggregate("", "db", 5432)
+        };
+        let seen = [call(&old)];
+        let db = &seen[0].to;
+        let mut result = suggest(&[db], &[&new, &test], &seen, &[]).unwrap();
+        assert!(
+            result.warnings.is_empty() && !result.documents[0].contains("team"),
+            "{result:?}"
+        );
+        check(&mut result, &[&call(&new), &call(&test)]).unwrap();
+        assert_eq!(result.denied, ["shop/test -> shop/db 5432/tcp"]);
+
+        let backup = labelled("backup", &[("app", "db"), ("role", "backup")]);
+        let result = suggest(&[db], &[&backup], &seen, &[]).unwrap();
+        assert!(
+            result
+                .warnings
+                .first()
+                .unwrap()
+                .contains("shop/db also apply to shop/backup")
+        );
+    }
+
+    #[test]
+    fn unanswered_datagrams_get_no_rule() {
+        let seen = [(53, true), (161, false)].map(|(number, answered)| FlowAggregate {
+            port: Port { protocol: 17, number },
+            answered,
+            ..aggregate("web", "db", 0)
+        });
+        let result = suggest(&[&seen[0].to], &[], &seen, &[]).unwrap();
+        assert!(result.documents[0].contains("ports: [{port: 53, protocol: UDP}]"));
+        assert!(
+            result
+                .warnings
+                .first()
+                .unwrap()
+                .contains("no answer from shop/db 161/udp")
+        );
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 use tokio::sync::Mutex;
-use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
+use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict, Side};
 use weave_client::within;
 use weave_doctor::Code;
 use weave_inspect::messages::{
@@ -14,6 +14,7 @@ use weave_inspect::messages::{
     Silence, Test, Wanted,
 };
 use weave_inspect::resolve::Unresolved;
+use weave_inspect::services::Call;
 use weave_policy::workload::{Port, has_ports};
 
 use crate::Failure;
@@ -26,6 +27,10 @@ pub(super) const ECHO: Port = Port {
     number: 0,
 };
 pub(super) const UDP: u8 = 17;
+const DNS: Port = Port {
+    protocol: UDP,
+    number: 53,
+};
 
 /// Kind of a fault. Scripts rely on its name in kebab case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -41,6 +46,7 @@ pub(super) enum Cause {
     OtherNetwork,
     OtherSubnet,
     NoRoute,
+    BrokenService,
     EgressDenied,
     IngressDenied,
     UdpBlocked,
@@ -49,6 +55,16 @@ pub(super) enum Cause {
     ForgedSource,
     MtuLimitedPath,
     NoAnswer,
+}
+
+impl Cause {
+    fn of_denial(side: &Side) -> Self {
+        if side.is_egress {
+            Self::EgressDenied
+        } else {
+            Self::IngressDenied
+        }
+    }
 }
 
 /// First thing that fails.
@@ -79,6 +95,9 @@ pub(super) struct Pair {
     server: Option<Container>,
     /// Addresses of the destination.
     targets: Vec<IpAddr>,
+    port: Port,
+    /// Call to a Kubernetes Service of which the destination is a backend, and the port of the Service.
+    call: Option<(Arc<Call>, Port)>,
 }
 
 impl Pair {
@@ -88,12 +107,14 @@ impl Pair {
     }
 
     /// Puts the addresses on a shared network first.
-    fn new(client: &Container, server: Option<&Container>, mut targets: Vec<IpAddr>) -> Self {
+    fn new(client: &Container, server: Option<&Container>, mut targets: Vec<IpAddr>, port: Port) -> Self {
         let Some(server) = server else {
             return Self {
                 client: client.clone(),
                 server: None,
                 targets,
+                port,
+                call: None,
             };
         };
         let server = server.facing(client);
@@ -102,6 +123,8 @@ impl Pair {
             client: client.facing(&server),
             server: Some(server),
             targets,
+            port,
+            call: None,
         }
     }
 }
@@ -158,9 +181,14 @@ impl<'a> Trace<'a> {
 
     /// Returns the connections to test: from the first source to every destination, and from every other source to the
     /// first destination. That covers each replica without a quadratic number of probes.
-    pub(super) fn pairs(&self, from: &str, to: &str) -> Result<Vec<Pair>, Fault> {
+    pub(super) fn pairs(&self, from: &str, to: &str, port: Port) -> Result<Vec<Pair>, Fault> {
         let clients = self.find(from, None)?;
-        let found = self.find(to, clients.first().map(|one| one.end.namespace.as_str()));
+        let near = clients.first().map(|one| one.end.namespace.as_str());
+        if let Some(call) = self.view.call(to, near.unwrap_or_default(), port) {
+            let call = call.map_err(|broken| Fault::new(Cause::BrokenService, broken.what, [broken.run]))?;
+            return Ok(self.pairs_with_backends(&clients, &Arc::new(call), port));
+        }
+        let found = self.find(to, near);
         let mut servers = match to.parse::<IpAddr>() {
             Ok(address) => vec![(vec![address], found.unwrap_or_default().into_iter().next())],
             Err(_) => found?
@@ -171,15 +199,102 @@ impl<'a> Trace<'a> {
         let mut pairs = Vec::new();
         for client in clients {
             for (targets, server) in servers.iter().cloned() {
-                pairs.push(Pair::new(&client, server.as_ref(), targets));
+                pairs.push(Pair::new(&client, server.as_ref(), targets, port));
             }
             servers.truncate(1);
         }
         Ok(pairs)
     }
 
-    pub(super) async fn attempt(mut self, pair: Pair, port: Port) -> Attempt {
-        let result = self.follow(&pair, port).await;
+    /// As [`Self::pairs`], for the backends of a Service.
+    fn pairs_with_backends(&self, clients: &[Container], call: &Arc<Call>, port: Port) -> Vec<Pair> {
+        let mut pairs = Vec::new();
+        for client in clients {
+            let count = if pairs.is_empty() { call.backends.len() } else { 1 };
+            for backend in call.backends.iter().take(count) {
+                let target = Port {
+                    number: backend.port(),
+                    ..port
+                };
+                pairs.push(Pair {
+                    call: Some((Arc::clone(call), port)),
+                    ..Pair::new(client, self.view.holder(backend.ip()), vec![backend.ip()], target)
+                });
+            }
+        }
+        pairs
+    }
+
+    /// Tests a backend, which tells where a fault is, and then the ClusterIP, as the client would use it.
+    async fn follow_call(&mut self, pair: &Pair, call: &Call, port: Port) -> Result<String, Fault> {
+        let service = &call.service;
+        self.step(
+            "service",
+            format!("{service} {port} leads to {} of this endpoint", pair.port),
+        );
+        let summary = self.follow(pair).await?;
+        if call.is_by_name
+            && let Some((cause, denial)) = self.dns_denial(&pair.client).await
+        {
+            let what = format!(
+                "{summary}, but {} cannot look up its name: {denial}",
+                pair.client.end
+            );
+            return Err(Fault::new(
+                cause,
+                what,
+                ["allow 53/udp and 53/tcp to the pods of kube-system/kube-dns"],
+            ));
+        }
+        let same_family = |addresses: &[IpAddr]| {
+            let is_ipv4 = pair.targets.first().is_some_and(IpAddr::is_ipv4);
+            addresses
+                .iter()
+                .copied()
+                .find(|address| address.is_ipv4() == is_ipv4)
+        };
+        let ends = same_family(&pair.client.addresses).zip(same_family(&call.frontends));
+        let (Some(host), Some((source, to))) = (self.host_of(&pair.client)?, ends) else {
+            return Ok(summary);
+        };
+        match self.probe(host, source, Test::Send { to, port }).await? {
+            Probed::Answered { .. } => self.step("service", format!("its ClusterIP {to} answers")),
+            Probed::Silence { .. } if port.protocol == UDP => {}
+            _ => {
+                let what =
+                    format!("{summary}, but the ClusterIP {to} of {service} does not answer on {port}");
+                let run = format!(
+                    "check the other endpoints of the Service, and kube-proxy on {}",
+                    host.name
+                );
+                return Err(Fault::new(Cause::BrokenService, what, [run]));
+            }
+        }
+        Ok(summary)
+    }
+
+    /// Returns the denial that keeps a pod from the cluster's DNS, without which it finds no Service by name.
+    async fn dns_denial(&self, client: &Container) -> Option<(Cause, String)> {
+        let dns = self
+            .view
+            .kubernetes
+            .as_ref()?
+            .service("kube-system", "kube-dns")?;
+        let source = *client.addresses.first()?;
+        let server = dns
+            .addresses
+            .iter()
+            .find(|one| one.is_ipv4() == source.is_ipv4())?;
+        let verdict = self.check(source, *server, DNS).await.ok()?;
+        let side = verdict.sides.iter().find(|side| side.denied)?;
+        Some((Cause::of_denial(side), side.summary()))
+    }
+
+    pub(super) async fn attempt(mut self, pair: Pair) -> Attempt {
+        let result = match &pair.call {
+            Some((call, port)) => self.follow_call(&pair, call, *port).await,
+            None => self.follow(&pair).await,
+        };
         Attempt {
             steps: self.steps,
             result,
@@ -211,12 +326,14 @@ impl<'a> Trace<'a> {
         ))
     }
 
-    async fn follow(&mut self, pair: &Pair, port: Port) -> Result<String, Fault> {
+    async fn follow(&mut self, pair: &Pair) -> Result<String, Fault> {
         let Pair {
             client,
             server,
             targets,
+            ..
         } = pair;
+        let port = pair.port;
         let server = server.as_ref();
         self.step("from", describe(client));
         let first = self.host_of(client)?;
@@ -484,11 +601,7 @@ impl<'a> Trace<'a> {
         for side in verdict.sides {
             let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
             if side.denied {
-                let cause = if side.is_egress {
-                    Cause::EgressDenied
-                } else {
-                    Cause::IngressDenied
-                };
+                let cause = Cause::of_denial(&side);
                 let advice = "add a rule; 'weave policy show CONTAINER' lists those in force";
                 return Err(Fault::new(
                     cause,

@@ -9,6 +9,7 @@ use crate::world::{Remote, World};
 
 /// Maximum number of ports that are suggested.
 const MAX_PORTS: usize = 4;
+const OPENS_MORE: &str = "; such a change can open more than this connection";
 
 /// Returns "`DOCUMENT` would allow this if …"; `None` if no rule allows anything.
 pub(super) fn closest(
@@ -29,21 +30,28 @@ pub(super) fn closest(
         let peers = placed.rule.peers.iter();
         let peers = peers.map(|wanted| peer_differences(world, wanted, remote, set.direction));
         differences.extend(peers.min_by_key(Vec::len).unwrap_or_default());
-        differences.extend(port_difference(&placed, set.subject, remote, port));
+        let other_port = port_difference(&placed, set.subject, remote, port);
+        let harmless = usize::from(other_port.is_some());
+        differences.extend(other_port);
         if placed.document.is_audit && !denying.document.is_audit {
             differences.push("it were not in audit mode".to_owned());
         }
         if placed.order() > denying.order() {
             differences.push(format!("`{}` did not come first", denying.document.id.name));
         }
+        // Another port is another connection. All other differences are changes of labels, addresses or documents.
+        let opens_more = differences.len() > harmless;
         // A rule that matches in every respect was skipped by a `Pass` rule, and is not suggested.
-        (!differences.is_empty()).then_some((differences, is_foreign, placed))
+        (!differences.is_empty()).then_some((differences, is_foreign, opens_more, placed))
     });
-    let (differences, _, placed) =
-        misses.min_by_key(|(differences, is_foreign, _)| (differences.len(), *is_foreign))?;
+    let (differences, _, opens_more, placed) =
+        misses.min_by_key(|(differences, is_foreign, ..)| (differences.len(), *is_foreign))?;
     let name = &placed.document.id.name;
     let differences = differences.join(" and ");
-    Some(format!("`{name}` would allow this if {differences} ({placed})"))
+    let caveat = if opens_more { OPENS_MORE } else { "" };
+    Some(format!(
+        "`{name}` would allow this if {differences} ({placed}){caveat}"
+    ))
 }
 
 fn pod_differences(world: &World, wanted: &Pods, workload: &Workload) -> Vec<String> {

@@ -1,0 +1,106 @@
+//! Services and nodes, for the commands that explain traffic. No rule depends on a Service.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::workload::Port;
+
+/// Services and nodes of a cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Directory {
+    pub services: Vec<Service>,
+    pub nodes: Vec<Node>,
+}
+
+/// Service, with the endpoints that are ready.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Service {
+    pub namespace: String,
+    pub name: String,
+    /// Its ClusterIPs.
+    pub addresses: Vec<IpAddr>,
+    /// Ports that kube-proxy translates; none if the Service is headless, or only a name.
+    pub ports: Vec<ServicePort>,
+    /// Addresses of its endpoints.
+    pub endpoints: Vec<IpAddr>,
+}
+
+/// Port of a [`Service`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ServicePort {
+    pub port: Port,
+    pub node_port: Option<u16>,
+    /// Destinations after translation, by which network policy judges.
+    pub backends: Vec<SocketAddr>,
+}
+
+/// Node of the cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Node {
+    pub name: String,
+    /// Addresses in its status.
+    pub addresses: Vec<IpAddr>,
+    /// Those of them that are of type `InternalIP`.
+    pub internal: Vec<IpAddr>,
+    /// Addresses of its bridge, which change when its data is reset.
+    pub bridge: Vec<IpAddr>,
+}
+
+impl Directory {
+    /// Finds a Service by namespace and name.
+    #[must_use]
+    pub fn service(&self, namespace: &str, name: &str) -> Option<&Service> {
+        let is_it = |one: &&Service| one.namespace == namespace && one.name == name;
+        self.services.iter().find(is_it)
+    }
+
+    /// Finds the Service that a pod in the namespace `near` means: by ClusterIP, by a name that the cluster's DNS has
+    /// for it, or by `NAMESPACE/NAME`.
+    #[must_use]
+    pub fn resolve(&self, text: &str, near: &str) -> Option<&Service> {
+        if let Ok(address) = text.parse() {
+            return self.services.iter().find(|one| one.addresses.contains(&address));
+        }
+        let text = text.to_ascii_lowercase();
+        if let Some((namespace, name)) = text.split_once('/') {
+            return self.service(namespace, name);
+        }
+        match Vec::from_iter(text.split('.'))[..] {
+            [name] => self.service(near, name),
+            [name, namespace] | [name, namespace, "svc", ..] => self.service(namespace, name),
+            _ => None,
+        }
+    }
+
+    /// Returns the node that has an address, and the address by which an `ipBlock` names it best.
+    #[must_use]
+    pub fn node(&self, address: IpAddr) -> Option<(&Node, IpAddr)> {
+        self.nodes.iter().find_map(|node| {
+            if !node.bridge.contains(&address) {
+                return node.addresses.contains(&address).then_some((node, address));
+            }
+            let internal = node
+                .internal
+                .iter()
+                .find(|own| own.is_ipv4() == address.is_ipv4());
+            Some((node, *internal.unwrap_or(&address)))
+        })
+    }
+}
+
+impl Service {
+    /// Returns the port of its ClusterIPs with this number.
+    #[must_use]
+    pub fn port(&self, port: Port) -> Option<&ServicePort> {
+        self.ports.iter().find(|own| own.port == port)
+    }
+
+    /// As [`Self::port`], but the number may also be that of a node port.
+    #[must_use]
+    pub fn any_port(&self, port: Port) -> Option<&ServicePort> {
+        let is_node_port =
+            |own: &&ServicePort| own.port.protocol == port.protocol && own.node_port == Some(port.number);
+        self.port(port).or_else(|| self.ports.iter().find(is_node_port))
+    }
+}

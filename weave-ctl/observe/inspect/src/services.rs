@@ -1,0 +1,310 @@
+//! Kubernetes Services and nodes as network policy sees them: after kube-proxy has translated a connection. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use weave_policy::kubernetes::directory::{Directory, Service};
+use weave_policy::workload::{Port, has_ports};
+
+use crate::messages::{ClusterView, End, FlowAggregate, Kind};
+
+/// Where a pod's connection to a Service goes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Call {
+    /// `NAMESPACE/NAME` of the Service.
+    pub service: String,
+    /// ClusterIPs to which the pod connects; none if the Service is headless.
+    pub frontends: Vec<IpAddr>,
+    /// Whether the pod has to look the Service up.
+    pub is_by_name: bool,
+    /// Never empty.
+    pub backends: Vec<SocketAddr>,
+}
+
+/// Reason why no connection to a Service can work.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Broken {
+    pub what: String,
+    /// Command that shows more.
+    pub run: String,
+}
+
+impl ClusterView {
+    /// Returns the call that a pod in the namespace `near` makes when it connects to a name or address; `None` unless
+    /// that is a Service's.
+    #[must_use]
+    pub fn call(&self, text: &str, near: &str, port: Port) -> Option<Result<Call, Broken>> {
+        let service = self.kubernetes.as_ref()?.resolve(text, near)?;
+        // A ClusterIP answers no ICMP, so the pods of that name are meant.
+        if !has_ports(port.protocol) && self.resolve(text, Some(near)).is_ok() {
+            return None;
+        }
+        Some(call(service, text.parse().ok(), port))
+    }
+
+    /// Returns the aggregates with the ends that network policy judges, and a warning for each call that it cannot follow. A
+    /// call to a Service counts as one to each of its backends, since the next one may go to any.
+    #[must_use]
+    pub fn judged(&self) -> (Vec<FlowAggregate>, BTreeSet<String>) {
+        let mut warnings = BTreeSet::new();
+        let Some(directory) = &self.kubernetes else {
+            return (self.merged(), warnings);
+        };
+        let mut direct = Vec::new();
+        let mut translated = BTreeMap::new();
+        for mut aggregate in self.merged() {
+            if aggregate.from.kind == Kind::Outside {
+                aggregate.from = node_or_address(directory, aggregate.from);
+            }
+            let Some(backends) = backends(directory, &aggregate) else {
+                aggregate.to = node_or_address(directory, aggregate.to);
+                direct.push(aggregate);
+                continue;
+            };
+            if backends.is_empty() && aggregate.answered {
+                warnings.insert(format!(
+                    "{aggregate} may not be allowed: the Service has no ready endpoint now"
+                ));
+            }
+            for backend in backends {
+                let one = FlowAggregate {
+                    to: self.end_at(directory, backend.ip()),
+                    port: Port {
+                        number: backend.port(),
+                        ..aggregate.port
+                    },
+                    ..aggregate.clone()
+                };
+                translated.insert((one.key(), aggregate.key()), one);
+            }
+        }
+        // A backend has also counted what `weave ping` has sent to its Service.
+        let mut probes = BTreeMap::<_, u64>::new();
+        for ((key, _), one) in &translated {
+            let sum = probes.entry(key).or_default();
+            *sum = sum.saturating_add(one.probes);
+        }
+        for one in &mut direct {
+            one.probes = one
+                .probes
+                .saturating_add(probes.get(&one.key()).copied().unwrap_or(0));
+        }
+        direct.extend(translated.into_values());
+        (direct, warnings)
+    }
+
+    /// Returns the end of an aggregate that has this address now.
+    fn end_at(&self, directory: &Directory, address: IpAddr) -> End {
+        let end = self
+            .holder(address)
+            .map_or_else(|| End::named(Kind::Outside, &address), |pod| pod.end.clone());
+        let address = end.selector.is_empty().then_some(address);
+        node_or_address(directory, End { address, ..end })
+    }
+}
+
+/// `address`: the ClusterIP, if the user has chosen one.
+fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, Broken> {
+    let Service { namespace, name, .. } = service;
+    let broken = |why: &str| Broken {
+        what: format!("the Service {namespace}/{name} {why}"),
+        run: format!("kubectl -n {namespace} describe service {name}"),
+    };
+    let frontends = address.map_or_else(|| service.addresses.clone(), |address| vec![address]);
+    let mut backends = match service.port(port) {
+        Some(own) => own.backends.clone(),
+        // The name of a headless Service has the addresses of its endpoints.
+        None if service.ports.is_empty() => service
+            .endpoints
+            .iter()
+            .map(|address| SocketAddr::new(*address, port.number))
+            .collect(),
+        None => {
+            let ports = Vec::from_iter(service.ports.iter().map(|own| own.port.to_string()));
+            return Err(broken(&format!("has no port {port}, only {}", ports.join(", "))));
+        }
+    };
+    backends.retain(|backend| address.is_none_or(|address| address.is_ipv4() == backend.is_ipv4()));
+    if backends.is_empty() {
+        return Err(broken("has no ready endpoint"));
+    }
+    Ok(Call {
+        service: format!("{namespace}/{name}"),
+        frontends,
+        is_by_name: address.is_none(),
+        backends,
+    })
+}
+
+/// Returns the present backends of the aggregate's server; `None` unless that is a Service.
+fn backends<'a>(directory: &'a Directory, aggregate: &FlowAggregate) -> Option<&'a [SocketAddr]> {
+    let to = &aggregate.to;
+    let service = match to.kind {
+        Kind::Service => directory.service(&to.namespace, &to.name),
+        // The host may have counted the call before it knew the Service.
+        Kind::Outside => Some(directory.resolve(&to.address?.to_string(), "")?),
+        _ => return None,
+    };
+    let port = service.and_then(|service| service.any_port(aggregate.port));
+    Some(port.map_or(&[], |port| port.backends.as_slice()))
+}
+
+/// Names an end that is no pod. A pod's own node is a node like any other, as the pod may run elsewhere tomorrow.
+fn node_or_address(directory: &Directory, end: End) -> End {
+    let Some(address) = end.address.filter(|_| end.kind != Kind::Container) else {
+        return end;
+    };
+    let (end, address) = match directory.node(address) {
+        Some((node, lasting)) => (End::named(Kind::Node, &node.name), lasting),
+        None => (End::named(Kind::Outside, &address), address),
+    };
+    End {
+        address: Some(address),
+        ..end
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::history::tests::aggregate;
+    use crate::messages::{Container, Host};
+
+    fn tcp(number: u16) -> Port {
+        Port { protocol: 6, number }
+    }
+
+    /// Returns a cluster with the API server on the node h1, and with the pods `web-1` and `canary-1`.
+    fn cluster(aggregates: Vec<FlowAggregate>) -> ClusterView {
+        let service = |namespace: &str, name: &str, address: &str, number, backends: &[&str]| {
+            let ports = json!([{"port": tcp(number), "node_port": 30000, "backends": backends}]);
+            json!({"namespace": namespace, "name": name, "addresses": [address], "ports": ports, "endpoints": []})
+        };
+        let directory = json!({
+            "services": [
+                service("default", "kubernetes", "10.96.0.1", 443, &["192.0.2.1:6443"]),
+                service("shop", "web", "10.96.0.2", 80, &["10.32.0.1:8080", "10.32.0.2:8080"]),
+                service("shop", "idle", "10.96.0.3", 80, &[]),
+                {"namespace": "shop", "name": "headless", "addresses": [], "ports": [], "endpoints": ["10.32.0.1"]},
+            ],
+            "nodes": [{"name": "h1", "addresses": ["192.0.2.1"], "internal": ["192.0.2.1"], "bridge": ["10.32.0.9"]}],
+        });
+        let pod = |name, last| Container {
+            end: aggregate(name, name, 0).to,
+            addresses: vec![[10, 32, 0, last].into()],
+            ..Container::default()
+        };
+        let host = Host {
+            containers: vec![pod("web-1", 1), pod("canary-1", 2)],
+            aggregates,
+            ..Host::default()
+        };
+        ClusterView {
+            hosts: vec![host],
+            kubernetes: Some(serde_json::from_value(directory).unwrap()),
+            ..ClusterView::default()
+        }
+    }
+
+    fn call_to(namespace: &str, name: &str, number: u16) -> FlowAggregate {
+        FlowAggregate {
+            to: End {
+                namespace: namespace.to_owned(),
+                ..End::named(Kind::Service, &name)
+            },
+            at_client: true,
+            ..aggregate("client", "", number)
+        }
+    }
+
+    #[test]
+    fn a_service_is_found_as_a_pod_would_find_it() {
+        let view = cluster(Vec::new());
+        let backends = |text, near, port| {
+            let call = view.call(text, near, port)?;
+            Some(call.map_or_else(|broken| broken.what, |call| format!("{:?}", call.backends)))
+        };
+        for text in [
+            "web",
+            "shop/web",
+            "web.shop",
+            "Web.shop.svc.cluster.local.",
+            "10.96.0.2",
+        ] {
+            assert_eq!(
+                backends(text, "shop", tcp(80)).unwrap(),
+                "[10.32.0.1:8080, 10.32.0.2:8080]"
+            );
+        }
+        assert_eq!(backends("headless", "shop", tcp(5)).unwrap(), "[10.32.0.1:5]");
+        assert!(
+            backends("web", "shop", tcp(8080))
+                .unwrap()
+                .ends_with("only 80/tcp")
+        );
+        assert!(
+            backends("idle", "shop", tcp(80))
+                .unwrap()
+                .ends_with("no ready endpoint")
+        );
+        assert_eq!(backends("web", "blog", tcp(80)), None);
+        assert_eq!(
+            backends(
+                "web",
+                "shop",
+                Port {
+                    protocol: 1,
+                    number: 0
+                }
+            ),
+            None
+        );
+    }
+
+    #[test]
+    fn calls_are_judged_by_all_backends_and_nodes_by_their_own_address() {
+        let bridge = IpAddr::from([10, 32, 0, 9]);
+        let view = cluster(vec![
+            call_to("default", "kubernetes", 443),
+            FlowAggregate {
+                is_counted_by_pods: true,
+                ..call_to("shop", "web", 30000)
+            },
+            call_to("shop", "idle", 80),
+            FlowAggregate {
+                from: End {
+                    address: Some(bridge),
+                    ..End::named(Kind::Outside, &bridge)
+                },
+                ..aggregate("", "web-1", 9443)
+            },
+        ]);
+        assert_eq!(view.aggregates().len(), 3);
+        let (judged, warnings) = view.judged();
+        let expected = [
+            "node h1 -> shop/web-1 9443/tcp",
+            "shop/client -> shop/canary-1 8080/tcp",
+            "shop/client -> shop/web-1 8080/tcp",
+            "shop/client -> node h1 6443/tcp",
+        ];
+        assert_eq!(Vec::from_iter(judged.iter().map(ToString::to_string)), expected);
+        assert_eq!(judged[0].from.address, Some([192, 0, 2, 1].into()));
+        assert!(warnings.first().unwrap().contains("Service shop/idle"));
+    }
+
+    #[test]
+    fn a_ping_of_a_service_is_no_use_of_its_pods() {
+        let probe = FlowAggregate {
+            probes: 1,
+            ..call_to("shop", "web", 80)
+        };
+        let (judged, _) = cluster(vec![probe, aggregate("client", "web-1", 8080)]).judged();
+        assert!(
+            judged.iter().all(|one| one.probes >= one.connections),
+            "{judged:?}"
+        );
+    }
+}
