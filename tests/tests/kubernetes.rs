@@ -7,6 +7,7 @@ mod nodes;
 mod policy;
 mod rollouts;
 mod tenants;
+mod tools;
 mod traffic;
 
 use std::net::{IpAddr, SocketAddr};

@@ -26,10 +26,10 @@ const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 pub(crate) struct DoctorArgs {
     /// Apply safe repairs, then check again
     #[arg(long)]
-    fix: bool,
+    pub fix: bool,
     /// Check all hosts, and show the paths between them
     #[arg(long, conflicts_with = "fix")]
-    all: bool,
+    pub all: bool,
     #[command(flatten)]
     pub format: Format,
 }

@@ -55,6 +55,9 @@ fn only_common(common: &'static [&str]) -> impl Fn(Arg) -> Arg {
     Examples:\n  kubectl apply -f contrib/kubernetes/weave.yaml\n  weave kube --log-level=debug"
 )]
 pub(crate) struct KubeArgs {
+    /// Run no daemon, but relay the requests of 'kubectl weave' to this node's
+    #[arg(long, conflicts_with = "options")]
+    reader: bool,
     /// Additional options for 'weave launch'
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     options: Vec<String>,
@@ -81,6 +84,9 @@ pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
 }
 
 pub(crate) fn kube(args: KubeArgs, env: &Env) -> Outcome {
+    if args.reader {
+        return crate::block_on(crate::kubectl::relay(env));
+    }
     let (words, env) = weave_launcher::kube::prepare_launch(args.options, env)?;
     crate::run(&words, env)
 }

@@ -17,6 +17,7 @@ mod generated;
 mod grant;
 mod hosts;
 mod inspect;
+mod kubectl;
 mod launch;
 mod logs;
 mod network;
@@ -168,7 +169,12 @@ fn main() -> ExitCode {
     output::detect_terminal();
     let args = std::env::args_os().skip(1);
     let args: Vec<String> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
-    match run(&args, Env::from_process()) {
+    let outcome = if kubectl::is_plugin() {
+        kubectl::run(&args)
+    } else {
+        run(&args, Env::from_process())
+    };
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             print_json_error(&args, &failure);

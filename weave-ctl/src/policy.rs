@@ -108,6 +108,16 @@ enum Action {
     Suggest(inspect::SuggestArgs),
 }
 
+impl PolicyArgs {
+    /// Returns whether the command changes nothing, and is about the whole cluster.
+    pub(super) fn reads_cluster(&self) -> bool {
+        matches!(
+            self.action,
+            Action::List { .. } | Action::Show { .. } | Action::Check { .. } | Action::Suggest(_)
+        )
+    }
+}
+
 fn destination(text: &str) -> Result<(String, Port), String> {
     let (name, port) = inspect::destination(text).map_err(|failure| failure.text)?;
     Ok((

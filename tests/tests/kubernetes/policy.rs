@@ -9,6 +9,7 @@ use weave_tests::kubernetes::{
     Cluster, Pod, contrib, eventually, network_policy, pod_spec, request_tcp, request_udp,
 };
 
+use super::tools::Workstation;
 use super::{ATTEMPT, reach, service, step, with_cluster};
 
 /// Time without an answer after which a connection counts as blocked.
@@ -123,6 +124,13 @@ fn policies_apply_to_pods_and_services() {
         step("deleted policies restrict nothing", || {
             cluster.kubectl("delete networkpolicies,clusternetworkpolicies --all")?;
             db.expect(&[&near, &far], &[])
+        })?;
+        let workstation = step("install kubectl weave", || Workstation::new(cluster))?;
+        step("its role only reads", || workstation.check_only_reads())?;
+        step("ping follows Services", || workstation.check_ping(&far, &web.pod))?;
+        step("a suggestion keeps what was seen", || {
+            let [operator] = cluster.run_pods([pod_spec("operator", "h2")])?;
+            workstation.check_suggestion(&operator, &web.pod, &db.pod)
         })
     });
 }

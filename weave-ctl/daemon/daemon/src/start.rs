@@ -481,7 +481,7 @@ async fn leave(host: &HostHandle, node: &NodeHandle) {
 
 /// Starts the HTTP servers for control, status and metrics. Returns their source, and their tasks.
 fn serve_http(
-    listeners: [Vec<Pending<weave_http::Listener>>; 3],
+    listeners: [Vec<Pending<weave_http::Listener>>; 4],
     (reporter, joined): (Reporter, watch::Receiver<http::Readiness>),
     containers: &Containers,
     stopped: &watch::Receiver<Option<ExitReason>>,
@@ -524,9 +524,10 @@ fn serve_http(
     };
     let mut servers = JoinSet::new();
     let routers = [
-        http::control_router(control, health.clone()).merge(http::host_routes(host)),
+        http::control_router(control, health.clone()).merge(http::host_routes(host.clone())),
         http::status_router(health),
         http::metrics_router(status.clone()),
+        http::reader_router(host),
     ];
     for (listeners, router) in listeners.into_iter().zip(routers) {
         for listener in listeners {

@@ -38,6 +38,17 @@ pub fn host_routes(host: Host) -> Router {
     compat::host_routes(host.kernel.clone()).merge(v1::host::routes().into_router(host.into()))
 }
 
+/// File of the reader socket in the run directory of a Kubernetes node. Its directory holds nothing else, so that a pod
+/// without privileges can mount it.
+pub const READER_SOCKET: &str = "reader/reader.sock";
+
+/// Returns the router of [`READER_SOCKET`].
+pub fn reader_router(host: Host) -> Router {
+    v1::host::reader_routes()
+        .into_router(host.into())
+        .fallback(not_found)
+}
+
 async fn not_found(uri: Uri) -> Response {
     if weave_api_types::v1::contains(uri.path()) {
         reply::json_error(&ErrorCode::NotFound.error("this listener has no such route"))

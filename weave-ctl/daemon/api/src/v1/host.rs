@@ -20,6 +20,7 @@ use weave_types::usable;
 use super::{Routes, endpoints, networks, policy, rejected};
 
 /// Parts of the daemon that change or inspect the host.
+#[derive(Clone)]
 pub struct Host {
     pub node: NodeHandle,
     pub kernel: HostHandle,
@@ -29,23 +30,28 @@ pub struct Host {
     pub cni: Cni,
 }
 
-pub(crate) fn routes() -> Routes<Arc<Host>> {
+/// Returns the routes of `kubectl weave`. They change nothing, and tell no secret.
+pub(crate) fn reader_routes() -> Routes<Arc<Host>> {
     Routes::new()
+        .with(query)
+        .with(probe)
+        .with(policy::list)
+        .with(policy::show)
+        .with(policy::check)
+}
+
+pub(crate) fn routes() -> Routes<Arc<Host>> {
+    reader_routes()
         .with(add_addresses)
         .with(remove_addresses)
         .with(add_service)
         .with(bind_service)
         .with(remove_service)
-        .with(query)
-        .with(probe)
         .with(networks::list)
         .with(networks::create)
         .with(networks::remove)
         .with(policy::apply)
         .with(policy::delete)
-        .with(policy::list)
-        .with(policy::show)
-        .with(policy::check)
         .with(policy::denials)
         .with(endpoints::find)
         .with(endpoints::attach)

@@ -120,11 +120,17 @@ async fn bind_http(address: String, guard: Option<Guard>) -> io::Result<Listener
     })
 }
 
+async fn bind_reader(run_dir: &Path) -> io::Result<Listener> {
+    let socket = run_dir.join(weave_api::http::READER_SOCKET);
+    socket.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+    bind_http(socket.display().to_string(), None).await
+}
+
 /// Listening sockets of the mesh and the HTTP APIs.
 pub(super) struct Listeners {
     pub(super) mesh: Pending<(TcpListener, Claim)>,
-    /// Control, status and metrics.
-    pub(super) http: [Vec<Pending<Listener>>; 3],
+    /// Control, status, metrics and the reader socket.
+    pub(super) http: [Vec<Pending<Listener>>; 4],
 }
 
 impl Listeners {
@@ -158,6 +164,13 @@ impl Listeners {
                 Err(error) => tracing::warn!(%error, "cannot open the control socket"),
             }
         }
+        let mut reader = Vec::new();
+        if options.kubernetes.is_some() {
+            match bind_reader(&options.paths.run_dir).await {
+                Ok(listener) => reader.push(std::future::ready(listener).boxed()),
+                Err(error) => tracing::warn!(%error, "cannot open the socket for 'kubectl weave'"),
+            }
+        }
         let http = [
             control,
             conflicts
@@ -165,6 +178,7 @@ impl Listeners {
                 .await?,
             // Not guarded: metrics are often read by a Prometheus in a container.
             conflicts.open_http(&options.config.metrics_addr, None).await?,
+            reader,
         ];
         for (what, address) in [
             ("control", &options.config.http_addr),

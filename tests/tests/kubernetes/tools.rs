@@ -1,0 +1,128 @@
+//! `kubectl weave`, with the reader's role: `ping` and `policy suggest` agree with the wire.
+
+use std::net::{SocketAddr, TcpStream};
+use std::os::unix::fs::symlink;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use weave_tests::kubernetes::{Cluster, Pod, contrib, eventually};
+use weave_tests::lab::netns;
+use weave_tests::process::{self, LIMIT};
+
+use super::policy::check_blocked;
+use super::{ATTEMPT, reach, service};
+
+/// Shell with the plugin on its path, whose kubectl has only the role `weave-reader`.
+pub(super) struct Workstation<'a> {
+    cluster: &'a Cluster<'a>,
+    home: tempfile::TempDir,
+}
+
+impl<'a> Workstation<'a> {
+    pub(super) fn new(cluster: &'a Cluster<'a>) -> Result<Self> {
+        cluster.apply_file(&contrib("reader.yaml"))?;
+        cluster
+            .kubectl("--namespace=kube-system create rolebinding reader --role=weave-reader --user=reader")?;
+        let home = tempfile::tempdir()?;
+        symlink(cluster.lab().host(1)?.binary(), home.path().join("kubectl-weave"))?;
+        let mut config: serde_json::Value =
+            cluster.kubectl("config view --flatten --output=json")?.parse()?;
+        config["users"][0]["user"]["as"] = "reader".into();
+        std::fs::write(home.path().join("config"), config.to_string())?;
+        let workstation = Self { cluster, home };
+        workstation.expect("kubectl weave doctor --json", "h2")?;
+        Ok(workstation)
+    }
+
+    /// Waits until a script prints a text. Returns its standard output.
+    fn expect(&self, script: &str, text: &str) -> Result<String> {
+        eventually(script, || {
+            let mut shell = self.cluster.client("sh")?;
+            shell.current_dir(self.home.path()).env("KUBECONFIG", "config");
+            let output = process::run(
+                shell.args(["-c", &format!("PATH=$PWD:$PATH; {script}")]),
+                3 * LIMIT,
+            )?;
+            ensure!(output.stdout.contains(text), "{output}");
+            Ok(output.stdout)
+        })
+    }
+
+    /// The role leads neither into weave's own pods, nor to a route that changes something.
+    pub(super) fn check_only_reads(&self) -> Result<()> {
+        self.expect("kubectl weave ls", "weave-reader-0")?;
+        self.expect("kubectl weave map --json", "flows")?;
+        self.expect(
+            "kubectl -n kube-system auth can-i create pods --subresource=portforward",
+            "no",
+        )?;
+        self.expect(
+            "kubectl -n kube-system exec weave-reader-0 -- weave version 2>&1",
+            "Forbidden",
+        )?;
+        let change = self
+            .cluster
+            .kubectl("--namespace=kube-system exec weave-reader-0 -- weave policy delete none");
+        let refusal = format!("{change:?}");
+        ensure!(refusal.contains("does not know this request"), "{refusal}");
+        Ok(())
+    }
+
+    /// `web` has a Service of its name at port 80.
+    pub(super) fn check_ping(&self, client: &Pod, web: &Pod) -> Result<()> {
+        let ping = |to: &str, text| self.expect(&format!("kubectl weave ping {} {to}", client.name), text);
+        let cluster_ip = service(self.cluster, &web.name, json!({}))?;
+        let spec = json!({"selector": {"name": web.name}, "ports": [{"port": 8080, "targetPort": 9999}]});
+        self.cluster.apply(&[
+            json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "wrong"}, "spec": spec}),
+        ])?;
+        ping(&format!("{}:80", web.name), "\nOK")?;
+        ping(&cluster_ip.to_string(), "\nOK")?;
+        ping("kubernetes.default.svc:443", "\nOK")?;
+        ping(&format!("{}:8080", web.name), "has no port 8080")?;
+        ping("wrong:8080", "nothing listens on 9999")?;
+        Ok(())
+    }
+
+    /// Lets `client` use the API server and the Service of `web`, but not `db`, and enforces the suggestion.
+    pub(super) fn check_suggestion(&self, client: &Pod, web: &Pod, db: &Pod) -> Result<()> {
+        let api = self
+            .cluster
+            .kubectl("get service/kubernetes --output=jsonpath={.spec.clusterIP}")?;
+        let api = SocketAddr::new(api.parse()?, 443);
+        let to_web = service(self.cluster, &web.name, json!({}))?;
+        let use_both = || {
+            reach(&client.netns, to_web, web)?;
+            let connect = || Ok(TcpStream::connect_timeout(&api, ATTEMPT)?);
+            eventually("the API server", || netns::inside(&client.netns, connect))
+        };
+        use_both()?;
+        let flows = format!("kubectl weave flows {}", client.name);
+        self.expect(&flows, "Service default/kubernetes")?;
+        let text = self.expect("kubectl weave policy suggest default", "port: 6443")?;
+        ensure!(
+            !text.contains(&api.ip().to_string()) && !text.contains("weave policy apply"),
+            "{text}"
+        );
+        let file = self.home.path().join("FILE");
+        std::fs::write(&file, &text)?;
+        let mut advice = text.lines().filter_map(|line| line.strip_prefix("#   kubectl"));
+        let mut follow_advice = || {
+            let script = format!("kubectl{}", advice.next().unwrap_or_default());
+            let mut shell = self.cluster.client("sh")?;
+            process::run(
+                shell.current_dir(self.home.path()).args(["-c", &script]),
+                3 * LIMIT,
+            )?
+            .ok()
+        };
+        follow_advice()?;
+        self.expect(
+            &format!("kubectl weave policy check {} {}:80", client.name, db.name),
+            "audit only",
+        )?;
+        follow_advice()?;
+        eventually("the suggestion to apply", || check_blocked(client, db.address()))?;
+        use_both().map(drop)
+    }
+}

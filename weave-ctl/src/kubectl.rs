@@ -1,0 +1,192 @@
+//! `kubectl weave`: this program under the name `kubectl-weave`, on a workstation (docs/kubernetes.md).
+//!
+//! ```text
+//! command ── kubectl port-forward ──▶ pod weave-reader-0: relay ──▶ reader socket of that node's daemon
+//! ```
+//!
+//! The pods of the DaemonSet will not do: whoever may execute commands in them, or forward their ports, is root on the node.
+
+use std::io::{self, BufRead as _, BufReader};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Child, Stdio};
+
+use tokio::net::{TcpListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
+use weave_api::http::READER_SOCKET;
+
+use crate::{Command, Env, Failure, Outcome, dispatch, note, output, parse};
+
+/// Port of the relay on the loopback of its pod.
+const PORT: u16 = 6784;
+/// Maximum number of connections that are relayed at once.
+const MAX_CONNECTIONS: usize = 64;
+const USAGE: &str = "\
+Usage: kubectl weave [--context=NAME] [--kubeconfig=FILE] COMMAND
+
+  ls       list the pods of all nodes
+  flows    show allowed and denied traffic
+  ping     test a connection, and explain faults
+  doctor   diagnose all nodes
+  map      show the cluster in the browser
+  top      show the traffic live
+  policy   list, show, check or suggest network policies
+
+'kubectl weave COMMAND --help' says more.";
+
+/// Returns whether this program was started as a plugin of kubectl.
+pub(crate) fn is_plugin() -> bool {
+    let program = std::env::args_os().next().unwrap_or_default();
+    Path::new(&program).ends_with("kubectl-weave")
+}
+
+/// Runs a command against the cluster that kubectl is set up for.
+pub(crate) fn run(args: &[String]) -> Outcome {
+    output::mark_own_command();
+    let (options, command) = split(args)?;
+    let forward = Forward::start(&options)?;
+    // Variables are meant for a daemon on the workstation itself.
+    let env = Env::from_lookup(|name| (name == "WEAVE_HTTP_ADDR").then(|| forward.address.to_string()));
+    dispatch(command, &env, args)
+}
+
+/// Returns the options for kubectl, and the command.
+fn split(args: &[String]) -> Result<(Vec<String>, Command), Failure> {
+    const OPTIONS: [&str; 2] = ["--context", "--kubeconfig"];
+    let mut options = Vec::new();
+    let mut words = Vec::new();
+    let mut args = args.iter().cloned();
+    while let Some(arg) = args.next() {
+        match arg.split_once('=') {
+            Some((name, _)) if OPTIONS.contains(&name) => options.push(arg),
+            None if OPTIONS.contains(&arg.as_str()) => {
+                options.push(format!("{arg}={}", args.next().unwrap_or_default()))
+            }
+            _ => words.push(arg),
+        }
+    }
+    match words.first().map(String::as_str) {
+        Some("ls" | "flows" | "ping" | "doctor" | "map" | "top" | "policy") => {}
+        Some("help" | "--help" | "-h") => return Err(Failure::new(0, USAGE)),
+        _ => return Err(Failure::error(USAGE)),
+    }
+    let mut command = parse(&words)?;
+    match &mut command {
+        Command::Doctor(args) if args.fix => {
+            bail!("'kubectl weave' repairs nothing: run 'weave doctor --fix' in weave's pod on the node.")
+        }
+        Command::Doctor(args) => args.all = true,
+        Command::Policy(args) if !args.reads_cluster() => {
+            bail!(
+                "'kubectl weave policy' has list, show, check and suggest. Change policies with 'kubectl apply'."
+            )
+        }
+        _ => {}
+    }
+    Ok((options, command))
+}
+
+/// `kubectl port-forward` to the relay. It ends with this process.
+struct Forward {
+    _kubectl: KilledOnDrop,
+    address: SocketAddr,
+}
+
+struct KilledOnDrop(Child);
+
+impl Drop for KilledOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Forward {
+    fn start(options: &[String]) -> Result<Self, Failure> {
+        let mut command = std::process::Command::new("kubectl");
+        command.args(options);
+        command.args([
+            "--namespace=kube-system",
+            "port-forward",
+            "--address=127.0.0.1",
+            "pod/weave-reader-0",
+        ]);
+        command.arg(format!(":{PORT}")).stdout(Stdio::piped());
+        // SAFETY: one system call, which is safe between fork and exec.
+        unsafe {
+            command.pre_exec(|| match libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) {
+                0 => Ok(()),
+                _ => Err(io::Error::last_os_error()),
+            });
+        }
+        let spawned = command
+            .spawn()
+            .map_err(|error| failure!("cannot run kubectl: {error}"))?;
+        let mut kubectl = KilledOnDrop(spawned);
+        let address = kubectl.0.stdout.take().and_then(|output| {
+            let mut lines = BufReader::new(output).lines().map_while(Result::ok);
+            let address = lines.find_map(|line| forwarded_from(&line));
+            // kubectl prints a line for each connection, and would block on a full pipe.
+            std::thread::spawn(move || lines.for_each(drop));
+            address
+        });
+        let address = address.ok_or_else(|| {
+            failure!("Cannot reach the pod kube-system/weave-reader-0. Apply weave's reader.yaml, and bind its role 'weave-reader' to your account.")
+        })?;
+        Ok(Self {
+            _kubectl: kubectl,
+            address,
+        })
+    }
+}
+
+/// Parses kubectl's `Forwarding from 127.0.0.1:41234 -> 6784`.
+fn forwarded_from(line: &str) -> Option<SocketAddr> {
+    line.strip_prefix("Forwarding from ")?
+        .split(' ')
+        .next()?
+        .parse()
+        .ok()
+}
+
+/// Passes connections on to the reader socket, until SIGTERM.
+pub(crate) async fn relay(env: &Env) -> Outcome {
+    let mut terminated = signal(SignalKind::terminate()).map_err(Failure::error)?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT)).await;
+    let listener = listener.map_err(|error| failure!("cannot listen on port {PORT}: {error}"))?;
+    let mut connections = JoinSet::new();
+    loop {
+        let (mut client, _) = tokio::select! {
+            _ = terminated.recv() => return Ok(()),
+            Some(_) = connections.join_next() => continue,
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => accepted.map_err(Failure::error)?,
+        };
+        let socket = env.paths.run_dir.join(READER_SOCKET);
+        connections.spawn(async move {
+            match UnixStream::connect(&socket).await {
+                Ok(mut daemon) => drop(tokio::io::copy_bidirectional(&mut client, &mut daemon).await),
+                Err(error) => note(&format!("cannot connect to {}: {error}", socket.display())),
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_commands_that_read_the_cluster_run() {
+        let split = |line: &str| split(&Vec::from_iter(line.split(' ').map(str::to_owned)));
+        let (options, command) = split("--context lab doctor --kubeconfig=a").unwrap();
+        assert_eq!(options, ["--context=lab", "--kubeconfig=a"]);
+        assert!(matches!(command, Command::Doctor(args) if args.all));
+        assert!(split("policy check a b:80").is_ok());
+        for line in ["reset", "doctor --fix", "policy delete a"] {
+            assert!(split(line).is_err(), "{line}");
+        }
+    }
+}
