@@ -69,9 +69,9 @@ impl AggregateKey {
 pub struct AggregateCounts {
     /// Number of attempts to connect: TCP SYNs, and first packets of other flows.
     pub connections: u64,
-    /// Number of later packets that have shown the aggregate to be in use: at least one of each flow in ten seconds.
+    /// Number of the client's later packets that have shown the aggregate to be in use: at least one of each flow in ten seconds.
     pub samples: u32,
-    /// Number of TCP connections that the server has accepted. Simultaneous ones may count as one.
+    /// The same for the server's packets, including its first answer in each flow. Simultaneous ones may count as one.
     pub accepted: u32,
     /// Length of the frames in both directions, while somebody watches.
     pub bytes: u64,
