@@ -97,7 +97,7 @@ fn connection_to_a_peer_that_starts_later_is_retried() {
 #[test]
 #[ignore = "needs root"]
 fn prime_waits_for_the_ring() {
-    Plan::mesh(2).test("prime", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("prime", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };

@@ -114,6 +114,7 @@ fn all_hosts_answer_queries_alike() {
         );
 
         // Names that differ only in case are the same name. Responses keep the case in which the name was added.
+        lab.grant(second, "192.0.2.0/24")?;
         weave_silently(second, "dns-add 192.0.2.9 -h WEB.weave.LOCAL")?;
         let joined = sorted(&[&addresses[..], &[Ipv4Addr::new(192, 0, 2, 9)]].concat());
         wait_short(first, "web.weave.local", &joined)?;
@@ -189,6 +190,7 @@ fn a_restart_delays_answers_but_does_not_change_them() {
         need("dig")?;
         lab.launch_all(&["--resolv-conf=/dev/null"])?;
         let (host, other) = (lab.host(1)?, lab.host(2)?);
+        lab.grant(other, "192.0.2.2")?;
         weave_silently(other, "dns-add 192.0.2.2 -h far.weave.local")?;
         wait_short(host, "far", &["192.0.2.2".to_owned()])?;
         let queries = [
@@ -232,7 +234,7 @@ fn short_in_order(host: &Host, args: &str) -> Result<Vec<String>> {
 #[test]
 #[ignore = "needs root"]
 fn dns_options_commands_and_response_sizes() {
-    plan(2).test("dnsshapes", |lab: &Lab| {
+    plan(2).without_keys().test("dnsshapes", |lab: &Lab| {
         need("dig")?;
         let (host, other) = (lab.host(1)?, lab.host(2)?);
 

@@ -273,7 +273,7 @@ fn fix_repairs_a_bridge_port_and_removes_a_useless_target() {
 #[test]
 #[ignore = "needs root"]
 fn fix_merges_address_rings_with_different_seeds() {
-    Plan::mesh(2).test("doctor-seeds", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("doctor-seeds", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };

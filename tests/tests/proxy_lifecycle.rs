@@ -219,7 +219,7 @@ fn wait_nothing_left(world: &World<'_>) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn containers_may_end_before_they_are_attached() {
-    Plan::mesh(1).test("proxywait", |lab: &Lab| {
+    Plan::mesh(1).without_keys().test("proxywait", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
         // A single peer never reaches a consensus of three, so no address can be allocated.
         world.launch(&["--ipalloc-init=consensus=3"])?;

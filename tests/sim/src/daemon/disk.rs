@@ -205,7 +205,8 @@ impl World<Daemon> {
                 }
             }
             self.nodes[node].disk.content.apply(save);
-            if has_addresses {
+            // A hostile member may give away the addresses of its own containers.
+            if has_addresses && self.nodes[node].tap.is_none() {
                 self.record_addresses(node);
             }
         }

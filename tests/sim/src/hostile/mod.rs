@@ -106,6 +106,7 @@ impl Run {
         let mut world = World::with_members(seed, (HOSTS, 0), full_mesh_limit);
         let hostile = world.rng.random_range(1..HOSTS);
         world.nodes[hostile].tap = Some(Tap::default());
+        world.ledger.forget(hostile);
         let mut run = Self {
             has_scope: world.rng.random(),
             world,
@@ -331,7 +332,8 @@ impl Run {
                 ("its names", answers.any(|answer| answer.origin == revoked)),
                 (
                     "its labels",
-                    labelled.any(|(_, address)| self.world.enforced_holder(host, *address).is_some()),
+                    labelled
+                        .any(|(_, address)| self.world.enforced_holder(host, *address) == Some("lasting")),
                 ),
                 (
                     "other owners than the admin",
