@@ -106,6 +106,8 @@ impl Run {
         let mut world = World::with_members(seed, (HOSTS, 0), full_mesh_limit);
         let hostile = world.rng.random_range(1..HOSTS);
         world.nodes[hostile].tap = Some(Tap::default());
+        world.run_until("answers", 60, |world| world.ledger.all_answered());
+        // The checks of the ledger are for honest hosts.
         world.ledger.forget(hostile);
         let mut run = Self {
             has_scope: world.rng.random(),

@@ -246,7 +246,7 @@ fn aligned_columns_are_as_wide_as_needed() {
 #[test]
 fn encryption_is_not_enabled_if_all_addresses_are_trusted() {
     let all = ["0.0.0.0/0", "::/0"].map(str::to_owned);
-    assert!(super::encryption(true, &all).starts_with("control plane only"));
-    assert_eq!(super::encryption(true, &["10.0.0.0/8".to_owned()]), "enabled");
-    assert_eq!(super::encryption(false, &all), "disabled");
+    assert!(encryption(true, &all).starts_with("control plane only"));
+    assert_eq!(encryption(true, &["10.0.0.0/8".to_owned()]), "enabled");
+    assert_eq!(encryption(false, &all), "disabled");
 }

@@ -11,6 +11,7 @@ use weave_types::address::{Address, Cidr, Range};
 use super::allocator::Allocator;
 use super::operations::IpamError;
 use super::owned::OwnedRecord;
+use super::space::{single, span};
 
 /// Time that a dead container keeps its addresses, so that a quick restart finds them again.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -51,27 +52,39 @@ impl Allocator {
         self.containers.spared.insert(addr, now + time);
     }
 
-    /// Allocates an address in `range` that is not spared.
+    /// Allocates an address in `range` that is not spared. With host keys it prefers space that an admin has confirmed: a member
+    /// could have given the rest to another host too.
     pub(super) fn take_unspared(&mut self, range: Range) -> Option<Address> {
         let within = range.start..range.end.max(range.start);
-        let spared = self
-            .containers
-            .spared
-            .range(within.clone())
-            .map(|(addr, _)| *addr);
+        let mut avoided = BTreeSet::from_iter(
+            self.containers
+                .spared
+                .range(within)
+                .map(|(addr, _)| single(*addr)),
+        );
+        if !self.has_host_keys() {
+            return self.take_outside(range, &avoided);
+        }
         // A member has got a single address for a container that asks for it, and may do so again.
         let owned = self.ring.owned_ranges(self.config.name).into_iter();
-        let single =
-            owned.filter(|owned| self.has_host_keys() && owned.size() == 1 && within.contains(&owned.start));
-        let avoided = BTreeSet::from_iter(spared.chain(single.map(|owned| owned.start)));
+        avoided.extend(owned.filter(|owned| owned.size() == 1));
+        let unconfirmed = self.delegations.table().parts().filter(|part| !part.is_confirmed);
+        let doubtful = &avoided | &unconfirmed.map(|part| part.assignment.range).collect();
+        self.take_outside(range, &doubtful)
+            .or_else(|| self.take_outside(range, &avoided))
+    }
+
+    /// Allocates the lowest free address in `range` that is in none of the `holes`.
+    fn take_outside(&mut self, range: Range, holes: &BTreeSet<Range>) -> Option<Address> {
         let mut start = range.start;
-        for end in avoided.into_iter().chain([range.end]) {
+        for hole in holes.iter().copied().chain([span(range.end, range.end)]) {
+            let end = hole.start.min(range.end);
             if start < end
                 && let Some(addr) = self.space.allocate(Range { start, end })
             {
                 return Some(addr);
             }
-            start = end.saturating_add(1);
+            start = start.max(hole.end);
         }
         None
     }
