@@ -290,6 +290,7 @@ fn attached_docker_containers_have_dns_names() {
             lookup("cat")?.is_empty(),
             "a container without a domain has a DNS name"
         );
+        lab.grant(other, "192.0.2.8")?;
         other
             .weave(&["dns-add", "192.0.2.8", "-h", "far.weave.local"])?
             .ok()?;
