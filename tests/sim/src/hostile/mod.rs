@@ -1,5 +1,5 @@
 //! A member whose root is hostile, in a cluster with host keys. It runs the real daemon, withholds some of what that sends and
-//! receives, and adds the messages of [`attacks`]. The other hosts are connected without it.
+//! receives, and adds the messages of `attacks.rs`. The other hosts are connected without it.
 
 mod attacks;
 
