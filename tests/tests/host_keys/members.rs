@@ -1,4 +1,4 @@
-//! What a member may do: its addresses, names, scope and grants.
+//! Permissions of a member: its addresses, names, scope and grants.
 
 use anyhow::{Result, ensure};
 use serde_json::json;

@@ -45,7 +45,7 @@ pub struct Record {
     pub content: Content,
 }
 
-/// What a [`Record`] says.
+/// Payload of a [`Record`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
 pub enum Content {
@@ -74,7 +74,7 @@ struct Usage {
     used: Vec<(Address, u32)>,
 }
 
-/// What has happened since [`Delegations::take_news`].
+/// Changes of the channel since [`Delegations::take_news`].
 #[derive(Debug, Default)]
 pub(crate) struct News {
     /// Whether the table or a host's usage may have changed.

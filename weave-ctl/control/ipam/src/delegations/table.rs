@@ -1,4 +1,4 @@
-//! Who owns each address according to a set of delegations (control.md 1.20).
+//! Ownership table that follows from a set of delegations (control.md 1.20).
 //!
 //! Each address has a version. An admin assigns it in any version, and the highest counts. After that its owner passes it on
 //! in the next version, and so forth. If an owner has signed one version twice, the delegation that arrived first counts

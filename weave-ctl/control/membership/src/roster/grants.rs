@@ -1,4 +1,4 @@
-//! What an admin has allowed a host, and the scope to which it has limited it (wire.md 13.9).
+//! Scope and grants of a host, which admins set (wire.md 13.9).
 
 use std::collections::BTreeSet;
 

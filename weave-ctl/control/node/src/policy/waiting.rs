@@ -22,7 +22,7 @@ const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum wait for the API server of Kubernetes.
 const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a request is about.
+/// Subject of a request that waits for enforcement.
 pub(super) enum Subject {
     /// All changes so far.
     Changes,
