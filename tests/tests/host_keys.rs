@@ -1,6 +1,7 @@
 //! Clusters with host keys: `init`, `invite`, `join`, `revoke`, `recover`, and the move from a password.
 
 mod members;
+mod search_domains;
 
 use std::fs;
 use std::io::{Read as _, Write as _};

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use weave_mesh::reconcile::hash;
 
 use crate::entry::Scope;
+use crate::search::SearchList;
 use crate::zone::wire;
 
 /// Time for which the names of a new interface are awaited. Docker never describes some, such as those of Swarm's load
@@ -44,6 +45,8 @@ pub struct Container {
     pub attached: Vec<IpAddr>,
     /// Docker networks.
     pub networks: Vec<Membership>,
+    /// Search list of its resolver, if that is known.
+    pub search: Option<SearchList>,
 }
 
 /// Further name by which one container knows another (`docker run --link`).
@@ -151,6 +154,13 @@ impl Containers {
             Asker::Container(key) => self.all.get(&key),
             Asker::Host | Asker::Unknown => None,
         }
+    }
+
+    /// Returns the search list of an asker, if that is known.
+    #[must_use]
+    pub fn search_list(&self, asker: Asker) -> Option<&SearchList> {
+        let parts = self.parts(self.find(asker)?);
+        parts.into_iter().find_map(|part| part.search.as_ref())
     }
 
     /// Returns all descriptions of a container.

@@ -7,6 +7,7 @@ pub mod gaps;
 mod gossip;
 pub mod names;
 pub mod resolve;
+pub mod search;
 #[cfg(test)]
 mod sim;
 mod versions;

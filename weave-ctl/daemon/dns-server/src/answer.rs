@@ -5,10 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use rand::Rng;
 use rand::seq::SliceRandom as _;
 
+use super::shadowing::OutsideNames;
 use super::wire::{self, Header, Query, Question, Transport, rcode};
 use weave_names::containers::Asker;
 use weave_names::gaps::Gaps;
 use weave_names::resolve::{Outcome, Wanted};
+use weave_names::search::OutsideName;
 use weave_names::zone::{Answer, MAX_NAME, Zone, wire as wire_name};
 
 /// Maximum size of a UDP response to a client without EDNS (RFC 1035, 2.3.4), in bytes.
@@ -149,6 +151,8 @@ pub(crate) struct ResponseBuilder<R> {
     chosen: Vec<Answer>,
     /// Whether the last query must not go to Docker's server, which would answer with another project's container.
     pub(crate) bypasses_docker: bool,
+    /// Outside names that the last query waits for.
+    pub(crate) unchecked: Vec<OutsideName>,
 }
 
 impl<R: Rng> ResponseBuilder<R> {
@@ -159,6 +163,7 @@ impl<R: Rng> ResponseBuilder<R> {
             rng,
             chosen: Vec::new(),
             bypasses_docker: false,
+            unchecked: Vec::new(),
         }
     }
 
@@ -167,16 +172,18 @@ impl<R: Rng> ResponseBuilder<R> {
         &mut self,
         request: &[u8],
         zone: &Zone,
+        outside: &OutsideNames,
         client: Client,
         out: &mut Vec<u8>,
     ) -> Verdict {
         out.clear();
+        self.unchecked.clear();
         self.chosen.clear();
         self.bypasses_docker = false;
         let verdict = match client.access {
             // For a client without full access, `Forward` is turned into a refusal below.
             Access::Denied => Verdict::Forward,
-            Access::Full | Access::Local => self.answer_locally(request, zone, client, out),
+            Access::Full | Access::Local => self.answer_locally(request, zone, outside, client, out),
         };
         if verdict != Verdict::Forward || client.access == Access::Full {
             return verdict;
@@ -192,7 +199,14 @@ impl<R: Rng> ResponseBuilder<R> {
         }
     }
 
-    fn answer_locally(&mut self, request: &[u8], zone: &Zone, client: Client, out: &mut Vec<u8>) -> Verdict {
+    fn answer_locally(
+        &mut self,
+        request: &[u8],
+        zone: &Zone,
+        outside: &OutsideNames,
+        client: Client,
+        out: &mut Vec<u8>,
+    ) -> Verdict {
         let query = match Query::read(request) {
             Ok(query) if query.header.flags & wire::QR == 0 => query,
             Err(Some(header)) if header.flags & wire::QR == 0 => {
@@ -213,7 +227,7 @@ impl<R: Rng> ResponseBuilder<R> {
         if ends_with(name, REVERSE) || ends_with(name, REVERSE_IPV6) {
             return self.answer_reverse(&query, question, name, zone, client.asker, out);
         }
-        match self.find(name, zone, client.asker) {
+        match self.find(name, zone, outside, client.asker) {
             Source::Zone => return self.answer_local_name(&query, question, client, out),
             Source::Nobody => return put_no_exit(&query, out),
             Source::Undecided => return Verdict::Hold,
@@ -227,7 +241,7 @@ impl<R: Rng> ResponseBuilder<R> {
     }
 
     /// Collects the answers for a lower-cased name (control.md 2.9).
-    fn find(&mut self, name: &[u8], zone: &Zone, asker: Asker) -> Source {
+    fn find(&mut self, name: &[u8], zone: &Zone, outside: &OutsideNames, asker: Asker) -> Source {
         let domain = &self.local.domain;
         let beside_docker = self.local.beside_docker;
         let is_inside = ends_with(name, domain);
@@ -239,7 +253,10 @@ impl<R: Rng> ResponseBuilder<R> {
             beside_docker,
         };
         let is_ours = is_inside || !wanted.is_outside() && !beside_docker;
-        match zone.resolve(wanted, asker, &mut self.chosen) {
+        let outcome = zone.resolve(wanted, asker, &mut self.chosen);
+        self.unchecked = outside.withhold(zone, wanted, asker, &mut self.chosen);
+        match outcome {
+            _ if !self.unchecked.is_empty() => Source::Undecided,
             Outcome::Undecided => Source::Undecided,
             Outcome::Foreign if wanted.is_outside() => {
                 self.bypasses_docker = true;

@@ -14,6 +14,7 @@ use weave_types::name::PeerName;
 
 use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict, put_servfail};
 use super::cache::put_answer;
+use crate::shadowing::OutsideNames;
 use crate::wire::Transport;
 use weave_names::containers::{Asker, Container, Membership};
 use weave_names::entry::{Scope, Tags};
@@ -70,7 +71,7 @@ fn zone() -> Zone {
 fn respond_to(request: &Message, client: Client) -> (Verdict, Message) {
     let mut out = Vec::new();
     let request = request.to_vec().unwrap();
-    let verdict = builder(1).answer(&request, &zone(), client, &mut out);
+    let verdict = builder(1).answer(&request, &zone(), &OutsideNames::default(), client, &mut out);
     (verdict, Message::from_vec(&out).unwrap())
 }
 
@@ -107,7 +108,7 @@ fn ipv6_addresses_of_names() {
     let mut out = Vec::new();
     let mut resolve = |name: &str, kind| {
         let request = query(name, kind).to_vec().unwrap();
-        let verdict = builder(1).answer(&request, &zone, UDP, &mut out);
+        let verdict = builder(1).answer(&request, &zone, &OutsideNames::default(), UDP, &mut out);
         if verdict == Verdict::Forward {
             return None;
         }
@@ -167,7 +168,7 @@ fn unknown_names_are_forwarded_beside_docker() {
         ("7.0.32.10.in-addr.arpa.", Verdict::Missing),
     ] {
         let request = query(name, RecordType::A).to_vec().unwrap();
-        let found = builder.answer(&request, &zone(), UDP, &mut Vec::new());
+        let found = builder.answer(&request, &zone(), &OutsideNames::default(), UDP, &mut Vec::new());
         assert_eq!(found, verdict, "{name}");
     }
 }
@@ -232,7 +233,13 @@ fn each_asker_gets_the_names_of_one_scope() {
         };
         let request = query(&format!("{name}."), RecordType::A).to_vec().unwrap();
         let mut out = Vec::new();
-        match builder.answer(&request, zone, Client { asker, ..UDP }, &mut out) {
+        match builder.answer(
+            &request,
+            zone,
+            &OutsideNames::default(),
+            Client { asker, ..UDP },
+            &mut out,
+        ) {
             Verdict::Forward if builder.bypasses_docker => "the Internet".to_owned(),
             Verdict::Hold => "later".to_owned(),
             Verdict::Forward => "Docker".to_owned(),
@@ -370,14 +377,14 @@ fn other_names_are_forwarded() {
     ] {
         let mut out = vec![1];
         let request = query(name, kind).to_vec().unwrap();
-        let verdict = builder(1).answer(&request, &zone(), UDP, &mut out);
+        let verdict = builder(1).answer(&request, &zone(), &OutsideNames::default(), UDP, &mut out);
         assert_eq!((verdict, out.len()), (Verdict::Forward, 0), "{name}");
     }
     // The bytes of the domain start inside a label here.
     let mut request = query("a.x.", RecordType::A).to_vec().unwrap();
     request.splice(12..17, *b"\x01a\x07x\x05weave\x05local\0");
     assert_eq!(
-        builder(1).answer(&request, &zone(), UDP, &mut Vec::new()),
+        builder(1).answer(&request, &zone(), &OutsideNames::default(), UDP, &mut Vec::new()),
         Verdict::Forward
     );
 }
@@ -405,7 +412,13 @@ fn responses_fit_the_clients_limit() {
             bytes[place..place + 2].copy_from_slice(&u16::to_be_bytes(size));
         }
         let mut out = Vec::new();
-        builder(2).answer(&bytes, &zone(), Client { transport, ..UDP }, &mut out);
+        builder(2).answer(
+            &bytes,
+            &zone(),
+            &OutsideNames::default(),
+            Client { transport, ..UDP },
+            &mut out,
+        );
         let message = Message::from_vec(&out).unwrap();
         let whole = 12 + 22 + 50 * 16;
         assert!(out.len() <= limit, "{size:?} {transport:?}");
@@ -438,7 +451,7 @@ fn local_addresses_come_first_in_random_order() {
     let mut builder = builder(3);
     let mut out = Vec::new();
     let mut resolve = |zone: &Zone, client| {
-        builder.answer(&request, zone, client, &mut out);
+        builder.answer(&request, zone, &OutsideNames::default(), client, &mut out);
         let octets = addresses(&Message::from_vec(&out).unwrap())
             .into_iter()
             .map(|a| a.octets()[3]);
@@ -496,7 +509,7 @@ fn malformed_queries() {
     let good = query("seven.weave.local.", RecordType::A).to_vec().unwrap();
     let resolve = |request: &[u8]| {
         let mut out = Vec::new();
-        let verdict = builder(1).answer(request, &zone(), UDP, &mut out);
+        let verdict = builder(1).answer(request, &zone(), &OutsideNames::default(), UDP, &mut out);
         (verdict, out)
     };
     let with = |change: &dyn Fn(&mut Vec<u8>)| {
@@ -550,7 +563,7 @@ fn local_domains() {
     let domain = format!("{0}.{0}.{0}", "d".repeat(63));
     let mut builder = ResponseBuilder::new(LocalDomain::new(&domain, 1).unwrap(), StdRng::seed_from_u64(1));
     let request = query(&"x".repeat(63), RecordType::A).to_vec().unwrap();
-    let verdict = builder.answer(&request, &zone(), UDP, &mut Vec::new());
+    let verdict = builder.answer(&request, &zone(), &OutsideNames::default(), UDP, &mut Vec::new());
     assert_eq!(verdict, Verdict::Missing);
 }
 
@@ -596,7 +609,7 @@ proptest! {
     fn hostile_queries(request in prop_oneof![prop::collection::vec(any::<u8>(), 0..600), mangled()], tcp: bool) {
         let transport = if tcp { Transport::Tcp } else { Transport::Udp };
         let mut out = Vec::new();
-        let verdict = builder(1).answer(&request, &zone(), Client { transport, ..UDP }, &mut out);
+        let verdict = builder(1).answer(&request, &zone(), &OutsideNames::default(), Client { transport, ..UDP }, &mut out);
         prop_assert_eq!(out.is_empty(), matches!(verdict, Verdict::Forward | Verdict::Ignore));
         if !out.is_empty() {
             prop_assert_eq!(&out[..2], &request[..2]);
@@ -623,7 +636,13 @@ fn access_limits_the_names_a_client_may_resolve() {
         for (query, expected) in [(&ours, of_ours), (&others, of_others)] {
             let bytes = query.to_vec().unwrap();
             let mut out = Vec::new();
-            let verdict = builder(1).answer(&bytes, &zone(), Client { access, ..UDP }, &mut out);
+            let verdict = builder(1).answer(
+                &bytes,
+                &zone(),
+                &OutsideNames::default(),
+                Client { access, ..UDP },
+                &mut out,
+            );
             assert_eq!(verdict, expected);
             if verdict == Verdict::Refused {
                 let answer = Message::from_vec(&out).unwrap();
@@ -641,7 +660,7 @@ fn access_limits_the_names_a_client_may_resolve() {
     };
     let mut out = Vec::new();
     assert_eq!(
-        builder(1).answer(&[0xff; 40], &zone(), client, &mut out),
+        builder(1).answer(&[0xff; 40], &zone(), &OutsideNames::default(), client, &mut out),
         Verdict::Ignore
     );
     assert!(out.is_empty());
@@ -661,7 +680,13 @@ fn only_queries_that_depend_on_missing_names_are_held() {
         } else {
             RecordType::A
         };
-        builder.answer(&query(name, kind).to_vec().unwrap(), zone, UDP, &mut Vec::new())
+        builder.answer(
+            &query(name, kind).to_vec().unwrap(),
+            zone,
+            &OutsideNames::default(),
+            UDP,
+            &mut Vec::new(),
+        )
     };
     for (name, expected) in [
         ("seven.", Verdict::Local),

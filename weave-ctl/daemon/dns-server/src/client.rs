@@ -9,7 +9,7 @@ use weave_types::hostname::Hostname;
 
 use crate::socket_pool::SocketPool;
 use crate::upstream::{query_over_tcp, query_over_udp};
-use crate::wire::{self, Header, Reader, rcode};
+use crate::wire::{self, Response, rcode};
 use weave_names::zone;
 
 /// Time limit for an answer, and number of attempts.
@@ -30,13 +30,8 @@ pub async fn lookup(server: SocketAddr, name: &Hostname) -> io::Result<Vec<IpAdd
 
 /// Queries like `dig`: over UDP, then over TCP if the answer was truncated.
 async fn query(server: SocketAddr, name: &Hostname, kind: u16) -> io::Result<Vec<IpAddr>> {
-    // Each attempt gets a random ID.
-    let flags = wire::RD;
-    let counts = [1, 0, 0, 0];
-    let mut question = Vec::new();
-    wire::put_header(&mut question, Header { id: 0, flags, counts });
     let name = zone::wire(name.as_str()).ok_or(io::ErrorKind::InvalidInput)?;
-    question.extend([&name[..], &kind.to_be_bytes(), &wire::IN.to_be_bytes()].concat());
+    let question = wire::query(&name, kind, None);
     let sockets = SocketPool::default();
     let mut response = Err(io::ErrorKind::TimedOut.into());
     for _ in 0..ATTEMPTS {
@@ -47,11 +42,10 @@ async fn query(server: SocketAddr, name: &Hostname, kind: u16) -> io::Result<Vec
         }
     }
     let mut parsed = parse(&response?)?;
-    let (flags, _) = parsed;
-    if flags & wire::TC != 0 {
+    if parsed.flags & wire::TC != 0 {
         parsed = parse(&timeout(TIMEOUT, query_over_tcp(&sockets, server, &question)).await??)?;
     }
-    let (flags, addresses) = parsed;
+    let Response { flags, addresses, .. } = parsed;
     let failed = |why: &str| Err(io::Error::other(why));
     match flags & wire::RCODE {
         rcode::OK | rcode::NXDOMAIN => Ok(addresses),
@@ -63,20 +57,8 @@ async fn query(server: SocketAddr, name: &Hostname, kind: u16) -> io::Result<Vec
     }
 }
 
-/// Returns the flags and the addresses of a response.
-fn parse(bytes: &[u8]) -> io::Result<(u16, Vec<IpAddr>)> {
-    let mut reader = Reader::new(bytes);
-    let header = reader
-        .header()
-        .filter(|header| (0..header.counts[0]).all(|_| reader.skip_question().is_some()));
-    let header = header.ok_or(io::ErrorKind::InvalidData)?;
-    let records = (0..header.counts[1]).map_while(|_| reader.record());
-    let addresses = records.filter_map(|record| match record.kind {
-        wire::A => <[u8; 4]>::try_from(record.data).ok().map(IpAddr::from),
-        wire::AAAA => <[u8; 16]>::try_from(record.data).ok().map(IpAddr::from),
-        _ => None,
-    });
-    Ok((header.flags, addresses.collect()))
+fn parse(bytes: &[u8]) -> io::Result<Response> {
+    Response::read(bytes).ok_or(io::ErrorKind::InvalidData.into())
 }
 
 #[cfg(test)]

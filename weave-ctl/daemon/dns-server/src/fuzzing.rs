@@ -10,6 +10,7 @@ use weave_types::name::PeerName;
 
 use crate::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict};
 use crate::cache::{Cache, put_answer, put_key};
+use crate::shadowing::OutsideNames;
 use crate::wire::{Query, Transport};
 use weave_names::containers::Asker;
 use weave_names::entry::{Scope, Tags};
@@ -54,8 +55,13 @@ pub fn message(data: &[u8]) {
             access,
             asker: Asker::Address([10, 32, 0, 1].into()),
         };
-        let verdict =
-            ResponseBuilder::new(local, SmallRng::seed_from_u64(1)).answer(data, &zone, client, &mut out);
+        let verdict = ResponseBuilder::new(local, SmallRng::seed_from_u64(1)).answer(
+            data,
+            &zone,
+            &OutsideNames::default(),
+            client,
+            &mut out,
+        );
         if !matches!(verdict, Verdict::Forward | Verdict::Ignore) {
             assert!(
                 Query::read(&out).is_ok() && out[..2] == data[..2],

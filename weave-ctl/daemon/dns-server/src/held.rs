@@ -34,16 +34,28 @@ pub(crate) async fn answer(shared: &Shared, request: Request) -> Vec<u8> {
     let mut out = Vec::new();
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
-        sleep(RETRY_INTERVAL).await;
         let client = shared.identify(
             shared
                 .networks()
                 .client(request.transport, request.from, request.to),
         );
-        let verdict = builder.answer(&request.message, &shared.zone.read(), client, &mut out);
+        let verdict = builder.answer(
+            &request.message,
+            &shared.zone.read(),
+            &shared.outside,
+            client,
+            &mut out,
+        );
         shared.counters.count(verdict);
         match verdict {
-            Verdict::Hold => {}
+            Verdict::Hold if builder.unchecked.is_empty() => sleep(RETRY_INTERVAL).await,
+            Verdict::Hold => {
+                let names = std::mem::take(&mut builder.unchecked);
+                shared
+                    .outside
+                    .check(names, shared.upstream(builder.bypasses_docker))
+                    .await;
+            }
             Verdict::Forward => {
                 return resolve_upstream(shared, shared.upstream(builder.bypasses_docker), request).await;
             }

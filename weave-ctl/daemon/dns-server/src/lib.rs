@@ -47,6 +47,7 @@ mod resolv;
 pub mod server;
 #[cfg(test)]
 mod server_tests;
+mod shadowing;
 mod socket_pool;
 mod tcp;
 mod udp;

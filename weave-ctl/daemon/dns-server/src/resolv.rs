@@ -6,6 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use weave_names::search::SearchList;
+
 use crate::other_servers;
 
 /// Interval between two checks of the file.
@@ -51,6 +53,7 @@ pub(crate) struct ResolvConf {
     own: Vec<IpAddr>,
     redirected: Vec<Ipv4Addr>,
     servers: Vec<SocketAddr>,
+    pub(crate) search: SearchList,
     last_check: Option<Instant>,
 }
 
@@ -63,7 +66,7 @@ impl ResolvConf {
             own: Vec::new(),
             redirected: Vec::new(),
             servers: Vec::new(),
-
+            search: SearchList::default(),
             last_check: None,
         }
     }
@@ -119,6 +122,7 @@ impl ResolvConf {
         let servers = parse(&text, self.port, |ip| is_own(ip) || leads_here(ip));
         let changed = servers != self.servers;
         self.servers = servers;
+        self.search = SearchList::parse(&text);
         changed
     }
 }

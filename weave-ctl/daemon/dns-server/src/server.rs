@@ -19,6 +19,7 @@ use super::counters::{Counters, Counts};
 use super::held::MAX_HELD;
 use super::host_fallback::Settings;
 use super::quota::Quota;
+use super::shadowing::OutsideNames;
 use super::udp::Responder;
 use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
 use super::{other_servers, tcp, udp};
@@ -123,6 +124,7 @@ pub(crate) struct Shared {
     pub(super) zone: SharedZone,
     upstream: Arc<Upstream>,
     inside: Option<Inside>,
+    pub(super) outside: Arc<OutsideNames>,
     pub(super) counters: Arc<Counters>,
     /// Quota of queries that wait for upstream servers.
     pub(super) pending: Arc<Quota>,
@@ -629,10 +631,13 @@ impl Server {
         (counters, responder): (Arc<Counters>, Arc<Mutex<Responder>>),
         listen: Listen,
     ) -> Self {
+        let upstream = Arc::new(upstream);
+        let of_host = inside.as_ref().map_or(&upstream, |(of_host, _)| of_host);
         let shared = Arc::new(Shared {
             local,
             zone,
-            upstream: Arc::new(upstream),
+            outside: Arc::new(OutsideNames::new(Arc::clone(of_host))),
+            upstream,
             inside,
             counters,
             pending: Quota::new(MAX_PENDING),

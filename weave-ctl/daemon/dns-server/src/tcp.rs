@@ -95,7 +95,7 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
             until = Instant::now() + IDLE_TIMEOUT;
             let mut out = Vec::new();
             let client = shared.identify(shared.networks().client(Transport::Tcp, from, local_address));
-            let verdict = builder.answer(&request, &shared.zone.read(), client, &mut out);
+            let verdict = builder.answer(&request, &shared.zone.read(), &shared.outside, client, &mut out);
             shared.counters.count(verdict);
             let request = Request {
                 message: request,

@@ -166,7 +166,7 @@ impl Responder {
             };
             let own = from.server.unwrap_or(address);
             let client = shared.identify(clients.client(Transport::Udp, *from.client.ip(), Some(own)));
-            let verdict = builder.answer(request, &zone, client, out);
+            let verdict = builder.answer(request, &zone, &shared.outside, client, out);
             shared.counters.count(verdict);
             if verdict == Verdict::Refused && !may_refuse(refusals) {
                 out.clear();

@@ -16,6 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::timeout;
+use weave_names::search::SearchList;
 
 use super::cache::{Cache, Key};
 use super::quota::Slot;
@@ -116,6 +117,12 @@ impl Upstream {
             tracing::debug!(?servers, "the upstream DNS servers have changed");
         }
         servers
+    }
+
+    /// Returns the current search list in the file.
+    pub(crate) fn search_list(&self) -> SearchList {
+        self.servers();
+        lock(&self.resolv).search.clone()
     }
 
     fn now(&self) -> u64 {

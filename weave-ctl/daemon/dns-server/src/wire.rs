@@ -3,7 +3,12 @@
 //! Messages are parsed in place and forwarded byte by byte, so that unknown record types, options and flags arrive
 //! unchanged. Malformed input never causes a panic.
 
+use std::net::IpAddr;
+
 use weave_names::zone::{MAX_LABEL, MAX_NAME};
+
+/// Size of UDP messages that needs no fragments on common paths, in bytes (RFC 9715).
+pub(crate) const COMMON_UDP_SIZE: u16 = 1232;
 
 /// Length of the header in bytes; the first question follows.
 pub(crate) const HEADER: usize = 12;
@@ -247,6 +252,85 @@ impl<'a> Query<'a> {
             udp_size,
         })
     }
+}
+
+/// Addresses in a response.
+pub(crate) struct Response {
+    pub(crate) flags: u16,
+    /// Addresses in the answer section, at the end of any chain of CNAME records.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// Longest TTL of the addresses, in seconds.
+    pub(crate) ttl: u32,
+}
+
+impl Response {
+    /// Parses a response, as far as its records are complete.
+    pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        let header = reader.header()?;
+        let [questions, answers, ..] = header.counts;
+        for _ in 0..questions {
+            reader.skip_question()?;
+        }
+        let mut response = Self {
+            flags: header.flags,
+            addresses: Vec::new(),
+            ttl: 0,
+        };
+        for record in (0..answers).map_while(|_| reader.record()) {
+            let address = match record.kind {
+                A => <[u8; 4]>::try_from(record.data).ok().map(IpAddr::from),
+                AAAA => <[u8; 16]>::try_from(record.data).ok().map(IpAddr::from),
+                _ => continue,
+            };
+            response.addresses.extend(address);
+            response.ttl = response.ttl.max(record.ttl);
+        }
+        Some(response)
+    }
+}
+
+/// Returns a recursive query with the ID 0 for a name in wire format. With `udp_size` it has an OPT record without options.
+pub(crate) fn query(name: &[u8], kind: u16, udp_size: Option<u16>) -> Vec<u8> {
+    let mut out = Vec::new();
+    let counts = [1, 0, 0, udp_size.is_some().into()];
+    put_header(
+        &mut out,
+        Header {
+            id: 0,
+            flags: RD,
+            counts,
+        },
+    );
+    out.extend(name);
+    out.extend(kind.to_be_bytes());
+    out.extend(IN.to_be_bytes());
+    if let Some(size) = udp_size {
+        out.push(0);
+        out.extend([OPT, size, 0, 0, 0].map(u16::to_be_bytes).as_flattened());
+    }
+    out
+}
+
+/// Returns labels in wire format as text, in lower case and without a final dot. Bytes that no host name has become `?`.
+pub(crate) fn text(mut labels: &[u8]) -> String {
+    let mut text = String::with_capacity(labels.len());
+    while let [length @ 1..=u8::MAX, rest @ ..] = labels
+        && let Some((label, rest)) = rest.split_at_checked(usize::from(*length))
+    {
+        for byte in label {
+            let is_plain = byte.is_ascii_alphanumeric() || b"-_".contains(byte);
+            text.push(if is_plain {
+                byte.to_ascii_lowercase().into()
+            } else {
+                '?'
+            });
+        }
+        text.push('.');
+        labels = rest;
+    }
+    text.pop();
+    text
 }
 
 /// Writes a header at the start of an empty message.

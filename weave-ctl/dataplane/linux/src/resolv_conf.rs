@@ -27,6 +27,14 @@ pub enum Addition {
     Embedded,
 }
 
+/// Returns the text of the file.
+///
+/// # Errors
+/// If the file is not a regular file, or cannot be read.
+pub fn read(path: &Path) -> io::Result<String> {
+    container_file::read(path)
+}
+
 /// Adds the DNS server and its domain to the file.
 ///
 /// # Errors

@@ -1,9 +1,10 @@
 //! Translates a Docker container into the record of its interface (cli.md 4.8).
 
 use weave_endpoints::{Error, Files, Record, Runtime};
-use weave_linux::NetError;
 use weave_linux::container::{self, Container};
+use weave_linux::{NetError, resolv_conf};
 use weave_names::containers;
+use weave_names::search::SearchList;
 use weave_policy::workload::COMPOSE_SERVICE;
 
 use crate::DockerContainer;
@@ -97,8 +98,13 @@ impl DockerContainer {
                 priority: one.gw_priority.unwrap_or_default(),
             }
         };
+        let resolver = self
+            .resolv_conf
+            .as_ref()
+            .and_then(|path| resolv_conf::read(path.as_ref()).ok());
         containers::Container {
             id: self.id.clone(),
+            search: resolver.as_deref().map(SearchList::parse),
             scope: described.scope(),
             attached: Vec::new(),
             networks: self.endpoints.iter().map(membership).collect(),

@@ -1,0 +1,112 @@
+//! Search lists, through which a member's name in the local domain can hide a name outside it (control.md 2.10).
+//!
+//! With the search list `weave.local corp.example`, a resolver asks for `wiki.weave.local` before `wiki.corp.example`. With
+//! `ndots:2` it also asks for `example.dev.weave.local` before `example.dev`.
+
+use weave_types::hostname::{Hostname, strip_domain};
+
+use crate::containers::Asker;
+use crate::view::View;
+use crate::zone::{Answer, Zone};
+
+/// Maximum number of search domains that are read. A container can write its own `resolv.conf`.
+const MAX_DOMAINS: usize = 32;
+
+/// Settings of a resolver that decide which names it tries, from resolv.conf(5).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SearchList {
+    /// Search domains, in lower case and without a final dot.
+    pub domains: Vec<String>,
+    /// Number of dots from which a name is tried as it is before the search domains; `None` if it is unknown.
+    pub ndots: Option<usize>,
+}
+
+/// Name outside the local domain that a resolver tries after a name inside it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct OutsideName {
+    /// Name in lower case, without a final dot.
+    pub name: String,
+    /// Search domain that the name ends in; `None` for the name as the application has written it.
+    pub search_domain: Option<String>,
+    /// Whether the name is taken to exist as long as no server has answered for it.
+    pub is_presumed: bool,
+}
+
+impl SearchList {
+    /// Reads the text of a `resolv.conf`. Invalid parts are ignored, as resolvers do.
+    #[must_use]
+    pub fn parse(text: &str) -> Self {
+        let mut domains = Vec::new();
+        let mut ndots = 1;
+        for line in text.to_ascii_lowercase().lines() {
+            let mut words = line.split_whitespace();
+            match words.next() {
+                Some("search" | "domain") => {
+                    let valid = words.filter(|word| word.parse::<Hostname>().is_ok());
+                    let plain = valid.map(|word| word.trim_end_matches('.').to_owned());
+                    domains = plain.take(MAX_DOMAINS).collect();
+                }
+                Some("options") => {
+                    let mut values = words.filter_map(|word| word.strip_prefix("ndots:")?.parse().ok());
+                    ndots = values.next_back().unwrap_or(ndots);
+                }
+                _ => {}
+            }
+        }
+        Self {
+            domains,
+            ndots: Some(ndots),
+        }
+    }
+
+    /// Returns the names that an answer for `head` in the local `domain` may hide. Both are in lower case, without a final dot.
+    #[must_use]
+    pub fn hidden_by(&self, head: &str, domain: &str) -> Vec<OutsideName> {
+        let mut names = Vec::new();
+        for other in &self.domains {
+            if other != domain && strip_domain(other, domain).is_none() {
+                names.push(OutsideName {
+                    name: format!("{head}.{other}"),
+                    search_domain: Some(other.clone()),
+                    is_presumed: false,
+                });
+            }
+        }
+        let dots = head.matches('.').count();
+        if dots > 0 && self.ndots.is_none_or(|ndots| dots < ndots) {
+            names.push(OutsideName {
+                name: head.to_owned(),
+                search_domain: None,
+                is_presumed: self.ndots.is_some(),
+            });
+        }
+        names
+    }
+}
+
+impl Zone {
+    /// Returns whether an answer for `head` holds even if it hides an outside name.
+    #[must_use]
+    pub fn may_hide(&self, answer: &Answer, head: &str, asker: Asker) -> bool {
+        let Some(members) = &self.members else {
+            return true;
+        };
+        // Clouds put the name of each machine into a search domain, and machines are often named after their service.
+        let origin = members.get(answer.origin);
+        if answer.local
+            || origin.is_some_and(|host| host.may_shadow(head) || host.nickname.eq_ignore_ascii_case(head))
+        {
+            return true;
+        }
+        // As on a bridge, a short name belongs to the networks and the project that the asker's owner has chosen.
+        let is_own_project =
+            || answer.scope.project().is_some() && answer.scope == *View::of(self, asker).scope;
+        !head.contains('.') && asker != Asker::Host && (answer.tags.network.is_some() || is_own_project())
+    }
+
+    /// Returns whether an asker is on any network that is not internal.
+    #[must_use]
+    pub fn has_exit(&self, asker: Asker) -> bool {
+        View::of(self, asker).has_exit()
+    }
+}

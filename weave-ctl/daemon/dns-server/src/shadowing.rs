@@ -1,0 +1,168 @@
+//! Keeps the names of members from hiding names outside the local domain; see [`weave_names::search`].
+//!
+//! Only upstream servers know whether the outside name exists. The first query waits for them. Later ones get the remembered
+//! result, which is renewed in the background, and which outlasts an outage of those servers.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+use weave_names::containers::Asker;
+use weave_names::resolve::Wanted;
+use weave_names::search::{OutsideName, SearchList};
+use weave_names::zone::{self, Answer, Zone};
+
+use crate::upstream::{Upstream, lock};
+use crate::wire::{self, Response, Transport, rcode};
+
+/// Age at which a result is renewed.
+const LIFETIME: Duration = Duration::from_secs(30);
+/// Time for which a query waits for the upstream servers: less than resolvers wait for an answer.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of results of one server.
+const MAX_NAMES: usize = 16_384;
+
+/// Result for one outside name.
+struct Known {
+    exists: bool,
+    checked: Instant,
+}
+
+/// Outside names that the clients of one server may have meant.
+#[derive(Default)]
+pub(crate) struct OutsideNames {
+    /// Source of this host's search list.
+    host: Option<Arc<Upstream>>,
+    known: Mutex<HashMap<OutsideName, Known>>,
+}
+
+impl OutsideNames {
+    pub(crate) fn new(host: Arc<Upstream>) -> Self {
+        Self {
+            host: Some(host),
+            known: Mutex::default(),
+        }
+    }
+
+    /// Removes the answers that would hide an outside name. Returns the names that need [`Self::check`] before that is known.
+    pub(crate) fn withhold(
+        &self,
+        zone: &Zone,
+        wanted: Wanted<'_>,
+        asker: Asker,
+        answers: &mut Vec<Answer>,
+    ) -> Vec<OutsideName> {
+        if zone.members.is_none() || wanted.is_outside() || answers.iter().all(|answer| answer.local) {
+            return Vec::new();
+        }
+        let head = wire::text(wanted.head);
+        let may_hide = |answer: &Answer| zone.may_hide(answer, &head, asker);
+        if answers.iter().all(may_hide) || !zone.has_exit(asker) {
+            return Vec::new();
+        }
+        let domain = wire::text(wanted.domain);
+        let search = self.search_list(zone, asker);
+        // Containers that ask at the host's address get the local domain from their host name, or from `attach`.
+        let searches_domain =
+            search.domains.contains(&domain) || asker != Asker::Host && !wanted.beside_docker;
+        if (wanted.is_inside || asker == Asker::Host) && !searches_domain {
+            return Vec::new();
+        }
+        let mut names = search.hidden_by(&head, &domain);
+        let known = lock(&self.known);
+        if names
+            .iter()
+            .any(|name| known.get(name).is_some_and(|known| known.exists))
+        {
+            answers.retain(may_hide);
+        }
+        names.retain(|name| {
+            known
+                .get(name)
+                .is_none_or(|known| known.checked.elapsed() > LIFETIME)
+        });
+        names
+    }
+
+    /// Returns the search list of an asker. Runtimes copy the host's domains, so they stand in for unknown ones.
+    fn search_list(&self, zone: &Zone, asker: Asker) -> SearchList {
+        if let Some(known) = zone.containers.search_list(asker) {
+            return known.clone();
+        }
+        let mut search = self
+            .host
+            .as_deref()
+            .map(Upstream::search_list)
+            .unwrap_or_default();
+        if asker != Asker::Host {
+            search.ndots = None;
+        }
+        search
+    }
+
+    /// Asks the upstream servers for these names. Waits only for those without an earlier result.
+    pub(crate) async fn check(self: &Arc<Self>, names: Vec<OutsideName>, upstream: &Arc<Upstream>) {
+        let mut new = Vec::new();
+        for name in names {
+            let update = Arc::clone(self).update(name.clone(), Arc::clone(upstream));
+            if let Some(known) = lock(&self.known).get_mut(&name) {
+                known.checked = Instant::now();
+                tokio::spawn(update);
+            } else {
+                new.push(update);
+            }
+        }
+        join_all(new).await;
+    }
+
+    async fn update(self: Arc<Self>, name: OutsideName, upstream: Arc<Upstream>) {
+        let found = timeout(TIMEOUT, exists(&name, &upstream)).await.ok().flatten();
+        let mut known = lock(&self.known);
+        let earlier = known.get(&name).map(|known| known.exists);
+        let exists = found.or(earlier).unwrap_or(name.is_presumed);
+        if exists && earlier != Some(true) {
+            tracing::warn!(
+                outside_name = name.name,
+                "ignoring a member's name that would hide an outside name; to prefer it, run 'weave grant HOST --domain NAME'"
+            );
+        }
+        if earlier.is_none() && known.len() >= MAX_NAMES {
+            known.clear();
+        }
+        let checked = Instant::now();
+        known.insert(name, Known { exists, checked });
+    }
+}
+
+/// Returns whether a name has addresses of its own; `None` if no server says. A wildcard in a search domain does not count,
+/// because it would take all names from the cluster.
+async fn exists(name: &OutsideName, upstream: &Upstream) -> Option<bool> {
+    let own = addresses(&name.name, upstream).await?;
+    if own.is_empty() {
+        return Some(false);
+    }
+    let Some(domain) = &name.search_domain else {
+        return Some(true);
+    };
+    let unused = format!("weave-{:08x}.{domain}", rand::random::<u32>());
+    let of_wildcard = addresses(&unused, upstream).await.unwrap_or_default();
+    Some(own.is_disjoint(&of_wildcard))
+}
+
+/// Returns the IPv4 addresses of a name, or else its IPv6 addresses.
+async fn addresses(name: &str, upstream: &Upstream) -> Option<BTreeSet<IpAddr>> {
+    let name = zone::wire(name)?;
+    for kind in [wire::A, wire::AAAA] {
+        let query = wire::query(&name, kind, Some(wire::COMMON_UDP_SIZE));
+        let response = Response::read(&upstream.query_servers(&query, Transport::Udp).await?)?;
+        match response.flags & wire::RCODE {
+            rcode::OK if response.addresses.is_empty() => {}
+            rcode::OK | rcode::NXDOMAIN => return Some(response.addresses.into_iter().collect()),
+            _ => return None,
+        }
+    }
+    Some(BTreeSet::new())
+}
