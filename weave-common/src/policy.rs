@@ -9,12 +9,16 @@ use crate::Ipv6;
 
 /// Version of the maps of network policy. It is separate from [`crate::MAP_VERSION`], so that the policy stays in force
 /// while the fast path is replaced.
-pub const MAP_VERSION: u32 = 1;
+pub const MAP_VERSION: u32 = 2;
 
 /// Maximum number of addresses and address blocks in one bank.
 pub const MAX_ADDRESSES: u32 = 1 << 20;
 /// Maximum number of port prefixes of all rule sets in one bank.
 pub const MAX_RULES: u32 = 1 << 20;
+/// Maximum number of entries that the names resolved behind one port have in `POLICY_NAMES`, and in `POLICY_NAMED`.
+pub const MAX_NAMES_PER_PORT: usize = 4096;
+/// Size of these two maps, which take memory only for their entries. Linux 5.10 refuses a map that could reach 4 GiB.
+pub const MAX_NAMES: usize = 1 << 23;
 /// Default number of tracked flows for each container and direction.
 pub const DEFAULT_FLOWS: u32 = 65536;
 /// Number of flows in a [`FlowSet`]. With seven, the kernel needs 512 bytes for a set.
@@ -138,12 +142,12 @@ impl Direction {
 pub struct Settings {
     /// Number of the latest change. Its lowest bit is the bank in use.
     pub generation: u32,
-    /// [`Settings::ENABLED`], [`Settings::CLOSE_UNKNOWN`], [`Settings::ALLOW_MULTICAST`], [`Settings::AFTER_NAT`].
+    /// [`Settings::ENABLED`] and the other constants of this type.
     pub flags: u32,
 }
 
 impl Settings {
-    /// Policy documents exist. Without this flag all packets pass.
+    /// Rules exist. Without this flag all packets pass.
     pub const ENABLED: u32 = 1;
     /// Packets of container interfaces without an entry in `POLICY_PORTS` are denied.
     pub const CLOSE_UNKNOWN: u32 = 2;
@@ -151,6 +155,10 @@ impl Settings {
     pub const ALLOW_MULTICAST: u32 = 4;
     /// Egress rules apply to the destination that a packet has after the host's translation (control.md 6.6).
     pub const AFTER_NAT: u32 = 8;
+    /// Some port has [`PortRules::is_secondary`].
+    pub const SECONDARY_PORTS: u32 = 16;
+    /// No document exists: all rules come from the label `weave.egress`. Only the next daemon reads this flag.
+    pub const ONLY_LABELS: u32 = 32;
 }
 
 /// Value of the only entry of `POLICY_HOST`.
@@ -202,6 +210,8 @@ pub struct PortRules {
     /// End of [`GRACE_S`], in seconds of the kernel's monotonic clock; 0 for none. Until then, the ports of an unknown
     /// UDP flow decide which end has begun it.
     pub grace_until_s: u32,
+    /// 1 for the host end of an interface that weave has not made, such as Docker's `eth0` (control.md 6.9); otherwise 0.
+    pub is_secondary: u32,
 }
 
 impl PortRules {
@@ -243,6 +253,8 @@ impl AddressIdentity {
     pub const EVERYONE: u32 = u32::MAX;
     /// Owner of the addresses of this host.
     pub const HOST: u32 = 1;
+    /// Bit in the owner of a container's address on a secondary port.
+    pub const SECONDARY: u32 = 1 << 31;
 }
 
 /// Key of `POLICY_RULES`, a longest-prefix map. Only protocol and port may be cut off by the prefix.
@@ -266,7 +278,58 @@ impl RuleKey {
     pub const FIXED_BITS: u32 = 72;
 }
 
-/// Value of `POLICY_RULES`.
+/// Key of `POLICY_NAMED`, a longest-prefix map of the destinations that are open because a container has resolved their names
+/// (control.md 6.10). Only protocol and port may be cut off by the prefix.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+pub struct NamedKey {
+    /// Interface index of the container's port.
+    pub ifindex: u32,
+    /// IPv6 address, or IPv4-mapped address.
+    pub address: [u8; 16],
+    /// [`protocol_port`] of the destination, in network byte order.
+    pub port: [u8; 4],
+}
+
+impl NamedKey {
+    /// Number of bits before the protocol.
+    pub const FIXED_BITS: u32 = 168;
+}
+
+/// Key of `POLICY_NAMES`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+pub struct NameKey {
+    /// Interface index of the container's port.
+    pub ifindex: u32,
+    /// IPv6 address, or IPv4-mapped address.
+    pub address: [u8; 16],
+    /// Hash of the name.
+    pub name: [u8; 8],
+}
+
+impl NameKey {
+    /// Length of the key, in bits.
+    pub const BITS: u32 = 224;
+}
+
+/// Value of `POLICY_NAMES`: a name that has led a container to an address. Times are seconds of the kernel's monotonic clock.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Pod, Zeroable)]
+pub struct ResolvedName {
+    /// Time of the latest answer.
+    pub resolved_s: u32,
+    /// Time from which the entry stays only while the container uses the address.
+    pub expires_s: u32,
+    /// 1 for a name of the cluster, 0 for one from an upstream server.
+    pub is_local: u32,
+    /// [`AddressIdentity::owner`] of the address. The name does not lead to a later one.
+    pub owner: u32,
+    /// Name in lower case, without a final dot, and followed by zeros.
+    pub name: [u8; 256],
+}
+
+/// Value of `POLICY_RULES` and `POLICY_NAMED`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Pod, Zeroable)]
 pub struct Verdict {
@@ -299,7 +362,7 @@ impl Verdict {
         action: Self::DENY,
         rule: 2,
     };
-    /// The other end is the container's own host.
+    /// The connection comes from the container's own host, or goes to WeaveDNS there.
     pub const HOST: Self = Self {
         action: Self::ALLOW,
         rule: 3,
@@ -465,6 +528,9 @@ crate::map_types!(
     FlowSetKey,
     HostSettings,
     AddressIdentity,
+    NameKey,
+    NamedKey,
+    ResolvedName,
     PortKey,
     PortRules,
     RuleKey,

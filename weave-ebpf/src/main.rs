@@ -7,6 +7,8 @@
 //! container's port  --ingress--> weave_pod_out     network policy, for frames that weave_port has not checked
 //! container's port  --egress---> weave_to_port     counts aggregates, drops frames of other networks and unwanted multicast
 //! container's port  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
+//! secondary port    --ingress--> weave_count_out   counts aggregates; weave_pod_out follows while policies exist
+//! secondary port    --egress---> weave_count_in    the same, before weave_pod_in
 //! bridge            --ingress--> weave_to_host     Kubernetes: egress rules, for translated frames to this host and beyond
 //! other interfaces  --egress---> weave_exit        Kubernetes: the same, for overlays without BPF, and behind IPVS
 //! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others
@@ -119,9 +121,8 @@ pub fn weave_to_port(ctx: TcContext) -> i32 {
     }
     host_nat::observe(&ctx, packet::priority(&ctx));
     let verdict = multicast::egress(&ctx);
-    // While policies exist, their filter counts the frame with its verdict.
-    if verdict != packet::DROP && !policy::is_enabled() {
-        aggregates::count(&ctx, packet::ifindex(&ctx), Direction::Ingress, false);
+    if verdict != packet::DROP {
+        count_unless_filtered(&ctx, Direction::Ingress);
     }
     verdict
 }
@@ -130,6 +131,28 @@ pub fn weave_to_port(ctx: TcContext) -> i32 {
 #[classifier]
 pub fn weave_pod_in(ctx: TcContext) -> i32 {
     policy::filter(&ctx, Direction::Ingress)
+}
+
+/// Ingress of a container's secondary port.
+#[classifier]
+pub fn weave_count_out(ctx: TcContext) -> i32 {
+    count_unless_filtered(&ctx, Direction::Egress);
+    packet::NEXT
+}
+
+/// Egress of a container's secondary port.
+#[classifier]
+pub fn weave_count_in(ctx: TcContext) -> i32 {
+    count_unless_filtered(&ctx, Direction::Ingress);
+    packet::NEXT
+}
+
+/// Counts a frame. While policies exist, their filter does that, with its verdict.
+#[inline(always)]
+fn count_unless_filtered(ctx: &TcContext, direction: Direction) {
+    if !policy::is_enabled() {
+        aggregates::count(ctx, packet::ifindex(ctx), direction, false);
+    }
 }
 
 /// Ingress of an underlay device.

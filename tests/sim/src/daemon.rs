@@ -348,7 +348,11 @@ impl World<Daemon> {
             domain: Some(DOMAIN.to_owned()),
             policy: policy::Config {
                 is_kubernetes: false,
-                is_enabled: host.containers.enforced.is_some(),
+                inherited: host
+                    .containers
+                    .enforced
+                    .is_some()
+                    .then_some(policy::InheritedRules::Documents),
                 ipv6: None,
             },
             paths: weave_paths::Config {

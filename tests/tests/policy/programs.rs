@@ -57,13 +57,13 @@ impl Kernel {
                 LocalPort {
                     workload: Some(holder.workload),
                     addresses: pod.addresses.into(),
-                    netns_id: None,
+                    ..LocalPort::default()
                 },
             );
         }
         let world = world.finish();
         let flags = Settings::ENABLED | Settings::CLOSE_UNKNOWN | Settings::ALLOW_MULTICAST;
-        self.0.set_rules(&self.1.compile(&world), flags)?;
+        self.0.set_rules(&world, &self.1.compile(&world), flags)?;
         Ok(world)
     }
 

@@ -7,7 +7,8 @@ use aya_ebpf::macros::btf_map;
 use weave_common::MAX_SOURCES;
 use weave_common::policy::{
     AddressIdentity, AddressKey, DENIAL_RING_SIZE, Denial, FlowSet, FlowSetKey, HostSettings, MAX_ADDRESSES,
-    MAX_COUNTED_PORTS, MAX_COUNTED_RULES, MAX_RULES, PortKey, PortRules, RuleKey, Settings, Verdict,
+    MAX_COUNTED_PORTS, MAX_COUNTED_RULES, MAX_NAMES, MAX_RULES, NameKey, NamedKey, PortKey, PortRules,
+    ResolvedName, RuleKey, Settings, Verdict,
 };
 
 use super::parse::Packet;
@@ -38,6 +39,14 @@ pub static POLICY_ADDRS: LpmTrie<AddressKey, AddressIdentity, { 2 * MAX_ADDRESSE
 /// Verdicts of all rule sets.
 #[btf_map]
 pub static POLICY_RULES: LpmTrie<RuleKey, Verdict, { 2 * MAX_RULES as usize }> = LpmTrie::new();
+
+/// Egress verdicts that take the place of a denial, because the container has resolved an allowed name to the address.
+#[btf_map]
+pub static POLICY_NAMED: LpmTrie<NamedKey, Verdict, MAX_NAMES> = LpmTrie::new();
+
+/// Names from which the daemon derives `POLICY_NAMED`. No program reads them: they are here to last as long as the verdicts.
+#[btf_map]
+pub static POLICY_NAMES: LpmTrie<NameKey, ResolvedName, MAX_NAMES> = LpmTrie::new();
 
 /// Tables of flows of all ports. Each table limits its own size. The map is a trie, because a hash map would take memory
 /// for the largest number of entries. Linux 5.10 refuses a map that could reach 4 GiB.

@@ -76,6 +76,19 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
     let Some(settings) = settings().or((flags & REMEMBER != 0).then_some(0)) else {
         return NEXT;
     };
+    let role = if is_test {
+        Role::Primary
+    } else {
+        role(settings, port)
+    };
+    if role == Role::OpenSecondary {
+        aggregates::count(ctx, port, direction, false);
+        return NEXT;
+    }
+    // No rule of ours marks what this host sends to other bridges.
+    if role == Role::Secondary && direction == Direction::Ingress && arrived_at == 0 && has_socket(ctx) {
+        flags |= TRUSTED;
+    }
     // Neither the source address nor a missing ingress interface shows that this host has sent a packet: masquerading
     // and reassembly give both to the packets of others.
     if direction == Direction::Ingress && (priority == mark::TRUSTED || arrived_at == port) {
@@ -99,10 +112,51 @@ pub fn filter(ctx: &TcContext, direction: Direction) -> i32 {
             (&raw mut (*skb).cb[test_run::ACTION]).write_volatile(action);
             (&raw mut (*skb).cb[test_run::RULE]).write_volatile(rule);
         }
-    } else if direction == Direction::Ingress {
+    } else if direction == Direction::Ingress || role == Role::Secondary {
         aggregates::count(ctx, port, direction, action == Verdict::DENY);
     }
     if action == Verdict::DENY { DROP } else { NEXT }
+}
+
+/// Kind of a container's port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// Port of the weave bridge, or of a container with unknown labels.
+    Primary,
+    /// See [`PortRules::is_secondary`].
+    Secondary,
+    /// Secondary port without rules, which works as it does without weave.
+    OpenSecondary,
+}
+
+#[inline(never)]
+fn role(settings: u64, ifindex: u32) -> Role {
+    let Settings { generation, flags } = bytemuck::cast(settings);
+    if flags & Settings::SECONDARY_PORTS == 0 {
+        return Role::Primary;
+    }
+    let bank = generation & 1;
+    // SAFETY: the daemon does not change the bank in use.
+    match POLICY_PORTS
+        .get_ptr(PortKey { bank, ifindex })
+        .map(|port| unsafe { &*port })
+    {
+        Some(port) if port.is_secondary == 0 => Role::Primary,
+        Some(port) if port.rule_sets == [PortRules::OPEN; 2] => Role::OpenSecondary,
+        Some(_) => Role::Secondary,
+        None => Role::Primary,
+    }
+}
+
+/// Returns whether a socket owns the packet. Routing takes that from the packets of others.
+#[inline(always)]
+fn has_socket(ctx: &TcContext) -> bool {
+    // SAFETY: reads a field of the context, and only compares it with null.
+    unsafe {
+        !(&raw const (*ctx.skb.skb).__bindgen_anon_2.sk)
+            .read_volatile()
+            .is_null()
+    }
 }
 
 /// Returns whether the frame has forged source addresses. The rules of other containers identify the sender by them.

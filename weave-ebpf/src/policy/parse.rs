@@ -302,11 +302,21 @@ fn icmp(packet: &mut Packet) -> Kind {
         // Destination unreachable, packet too big, time exceeded, parameter problem.
         (false, 3 | 11 | 12) | (true, 1..=4) => Kind::Error,
         // Neighbour solicitation and advertisement.
-        (true, 135 | 136) if packet.end <= packet.at + MAX_DISCOVERY => Kind::Exempt,
+        (true, 135 | 136) if packet.end <= packet.at + MAX_DISCOVERY && !leaves_site(packet) => Kind::Exempt,
         // Multicast listener discovery, and router solicitation.
         (true, 130..=133 | 143) if is_multicast(packet) => Kind::Exempt,
         _ => Kind::Request,
     }
+}
+
+/// Returns whether a router would forward an IPv6 packet to the Internet, whatever its type claims.
+#[inline(always)]
+fn leaves_site(packet: &Packet) -> bool {
+    let local = u64::from_be(packet.flow.local[0]);
+    let remote = u64::from_be(packet.flow.remote[0]);
+    let is_global = remote >> 61 == 1;
+    let is_link_local = local >> 56 == 0xfe;
+    packet.direction == Direction::Egress && is_global && !is_link_local && (local ^ remote) >> 16 != 0
 }
 
 /// Returns whether the destination is a multicast group.

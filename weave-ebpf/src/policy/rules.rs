@@ -2,9 +2,11 @@
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use weave_common::ip_bytes;
-use weave_common::policy::{AddressIdentity, AddressKey, Direction, PortRules, RuleKey, Settings, Verdict};
+use weave_common::policy::{
+    AddressIdentity, AddressKey, Direction, NamedKey, PortRules, RuleKey, Settings, Verdict,
+};
 
-use super::maps::{POLICY_ADDRS, POLICY_RULES, Scratch};
+use super::maps::{POLICY_ADDRS, POLICY_NAMED, POLICY_RULES, Scratch};
 use super::parse::{Kind, Packet, is_multicast};
 
 /// Sets `scratch.remote`, and `scratch.verdict` as if the packet began a connection.
@@ -43,12 +45,24 @@ fn identify_remote(scratch: &mut Scratch) {
         .get(&full_length_key(key).0)
         .copied()
         .unwrap_or_default();
-    // Other hosts have some of this host's addresses too, such as that of Docker's bridge. The frame goes where its MAC
-    // address says.
-    let misses_host = scratch.remote.owner == AddressIdentity::HOST
-        && scratch.packet.direction == Direction::Egress
-        && scratch.to_mac != scratch.host.mac;
-    if scratch.packet.kind == Kind::Unreadable || misses_host {
+    let owner = scratch.remote.owner;
+    let is_egress = scratch.packet.direction == Direction::Egress;
+    let is_false = if scratch.port.is_secondary == 0 {
+        // Other hosts have some of this host's addresses too, such as that of Docker's bridge. The frame goes where its MAC
+        // address says.
+        let misses_host = owner == AddressIdentity::HOST && scratch.to_mac != scratch.host.mac;
+        if is_egress {
+            misses_host
+        } else {
+            owner >= AddressIdentity::SECONDARY
+        }
+    } else {
+        // A reassembled packet of a neighbour can look like the host's in all but its address.
+        scratch.is_trusted &= owner == AddressIdentity::HOST;
+        // Nothing keeps a neighbour that is not attached from using an address of the weave network.
+        !is_egress && owner > AddressIdentity::HOST && owner < AddressIdentity::SECONDARY
+    };
+    if scratch.packet.kind == Kind::Unreadable || is_false {
         scratch.remote = AddressIdentity {
             identity: AddressIdentity::UNREADABLE,
             owner: 0,
@@ -70,9 +84,29 @@ pub fn verdict(scratch: &Scratch, direction: Direction) -> Verdict {
     if rule_set(scratch, direction) == PortRules::OPEN {
         return Verdict::OPEN;
     }
-    look_up(scratch, direction, scratch.remote.identity)
+    let by_address = look_up(scratch, direction, scratch.remote.identity)
         .or_else(|| look_up(scratch, direction, AddressIdentity::ANYONE))
-        .unwrap_or(Verdict::CLOSED)
+        .unwrap_or(Verdict::CLOSED);
+    if by_address.action == Verdict::ALLOW
+        || direction == Direction::Ingress
+        || scratch.remote.identity == AddressIdentity::UNREADABLE
+    {
+        return by_address;
+    }
+    by_name(scratch).unwrap_or(by_address)
+}
+
+/// Returns the egress verdict for a destination whose name the container has resolved.
+#[inline(always)]
+fn by_name(scratch: &Scratch) -> Option<Verdict> {
+    let flow = &scratch.packet.flow;
+    let [high, low] = flow.remote_port.to_ne_bytes();
+    let key = full_length_key(NamedKey {
+        ifindex: flow.ifindex,
+        address: ip_bytes(flow.remote),
+        port: [0, flow.protocol as u8, high, low],
+    });
+    POLICY_NAMED.get(&key.0).copied()
 }
 
 /// Returns the number of the port's rule set for a direction.

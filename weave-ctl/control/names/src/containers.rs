@@ -47,6 +47,8 @@ pub struct Container {
     pub networks: Vec<Membership>,
     /// Search list of its resolver, if that is known.
     pub search: Option<SearchList>,
+    /// DNS servers that the user has chosen for it (`docker run --dns`).
+    pub nameservers: Vec<IpAddr>,
 }
 
 /// Further name by which one container knows another (`docker run --link`).
@@ -154,6 +156,21 @@ impl Containers {
             Asker::Container(key) => self.all.get(&key),
             Asker::Host | Asker::Unknown => None,
         }
+    }
+
+    /// Returns an address by which network policy knows an asker: its source address, or its first one on a weave network.
+    #[must_use]
+    pub fn address_of(&self, asker: Asker) -> Option<IpAddr> {
+        if let Asker::Address(address) = asker {
+            return Some(address);
+        }
+        let container = self.find(asker)?;
+        let on_weave = container
+            .networks
+            .iter()
+            .filter(|one| one.is_weave)
+            .flat_map(|one| &one.addresses);
+        container.attached.iter().chain(on_weave).next().copied()
     }
 
     /// Returns the search list of an asker, if that is known.

@@ -14,10 +14,11 @@ mod history;
 mod members;
 mod ports;
 mod reuse;
+mod secondary;
 mod status;
 mod waiting;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +35,7 @@ use weave_policy::document::Document;
 use weave_policy::gossip::{PolicyChannel, Receipts};
 use weave_policy::kubernetes::Cluster;
 use weave_policy::records::{Endpoint, Records};
-use weave_policy::world::{LocalPort, World};
+use weave_policy::world::{Exemption, LocalPort, World};
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
@@ -50,6 +51,7 @@ use members::Members;
 use ports::Ports;
 pub use ports::{FreeSources, PortInfo, Sender};
 use reuse::Quarantined;
+pub use secondary::{Interfaces, OtherInterfaces};
 use waiting::{Subject, Waiter};
 
 use crate::{InvalidValue, Output, Reply, RequestError, RequestId, Saved, Time, Updates};
@@ -85,13 +87,21 @@ struct DueReceipts {
     is_enforced: bool,
 }
 
+/// Origin of the rules that an earlier daemon has left in the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InheritedRules {
+    /// Only the labels of sandboxes.
+    Labels,
+    Documents,
+}
+
 /// Settings of network policy.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Config {
     /// Whether policies and the labels of pods come from the API server of Kubernetes.
     pub is_kubernetes: bool,
-    /// Whether an earlier daemon has left rules in the kernel.
-    pub is_enabled: bool,
+    /// `None` if the kernel has no rules.
+    pub inherited: Option<InheritedRules>,
     /// Range of the containers' IPv6 addresses; `None` for IPv4 only.
     pub ipv6: Option<Ipv6Range>,
 }
@@ -141,6 +151,10 @@ pub(crate) struct Policy {
     cluster: Cluster,
     members: Members,
     host_addresses: BTreeSet<IpAddr>,
+    exemptions: BTreeMap<IpAddr, Exemption>,
+    others: OtherInterfaces,
+    /// See [`World::may_have_sandboxes`].
+    may_have_sandboxes: bool,
     /// Additional source addresses of containers, with the revision for which they were found; `None` at the start.
     sources: Option<(u64, FreeSources)>,
     /// Policy directory; `None` until it has been read.
@@ -185,12 +199,12 @@ impl Policy {
         let objects = saved.prefixed::<Value>(OBJECT_PREFIX)?;
         let mut unsaved = Updates::new();
         // Kubernetes needs no such flag, because no rule is written before the API server has listed its objects.
-        let documents_lost = config.is_enabled
+        let documents_lost = config.inherited == Some(InheritedRules::Documents)
             && !config.is_kubernetes
             && (saved.values.contains_key(LOST_KEY) || objects.is_empty() && !records.knows_documents());
         unsaved.insert(LOST_KEY.to_owned(), documents_lost.then_some(Value::Bool(true)));
         let result = Enforcement {
-            is_enabled: config.is_enabled,
+            is_enabled: config.inherited.is_some(),
             ..Enforcement::default()
         };
         let cluster = Cluster::restore(objects.values().filter(|_| config.is_kubernetes));
@@ -204,6 +218,9 @@ impl Policy {
             cluster,
             members: Members::restore(saved, config.ipv6)?,
             host_addresses: BTreeSet::new(),
+            exemptions: BTreeMap::new(),
+            others: OtherInterfaces::default(),
+            may_have_sandboxes: config.inherited == Some(InheritedRules::Labels),
             sources: None,
             directory: None,
             revision: 1,
@@ -303,6 +320,17 @@ impl Policy {
     pub(crate) fn handle(&mut self, context: &Context<'_>, input: PolicyInput) {
         match input {
             PolicyInput::Ports(change) => self.ports.change(change),
+            PolicyInput::OtherInterfaces(others) => {
+                self.others = others;
+                self.revision += 1;
+                if self.ports.is_scanned() {
+                    self.publish_containers(context.time);
+                }
+            }
+            PolicyInput::Exemptions(exemptions) => {
+                self.revision += u64::from(self.exemptions != exemptions);
+                self.exemptions = exemptions;
+            }
             PolicyInput::Directory(mut directory) => {
                 let known = self
                     .directory
@@ -387,6 +415,7 @@ impl Policy {
                 self.find_pods(context);
                 subject = Subject::Port(ifindex);
             }
+            PolicyRequest::AdmitSecondary(ifindex) => subject = Subject::SecondaryPorts(ifindex),
             PolicyRequest::TakeForHost(_) if !self.has_policies() => {
                 return Ok(Some(Reply::Warnings(Vec::new())));
             }
@@ -409,6 +438,9 @@ impl Policy {
         }
         self.collect_changes(context.time);
         self.collect_confirmations();
+        if self.may_have_sandboxes && self.ports.is_scanned() {
+            self.may_have_sandboxes = self.ports.iter().any(|(_, port)| port.endpoint.is_none());
+        }
         if self.last.revision != self.revision {
             self.remember_new_holders(context);
         }
@@ -438,7 +470,7 @@ impl Policy {
         }
         self.answer_waiters(context, out);
         self.unsaved.extend(self.history.take_changes());
-        if !self.unsaved.is_empty() && (is_tick || self.has_policies()) {
+        if !self.unsaved.is_empty() && (is_tick || self.has_rules()) {
             std::mem::take(&mut self.unsaved)
         } else {
             Updates::new()
@@ -554,7 +586,7 @@ impl Policy {
         let published = if self.has_left {
             records.set_endpoints(time.unix_ms, std::iter::empty())
         } else {
-            records.set_endpoints(time.unix_ms, self.ports.endpoints())
+            records.set_endpoints(time.unix_ms, self.ports.endpoints(&self.others))
         };
         if let Err(why) = published {
             self.errors += 1;
@@ -612,6 +644,12 @@ impl Policy {
         self.policies().next().is_some()
     }
 
+    /// Returns whether there is a policy, or a sandbox on this host.
+    fn has_rules(&self) -> bool {
+        let mut local = self.ports.iter().filter_map(|(_, port)| port.workload());
+        self.has_policies() || local.any(|workload| workload.egress.is_some())
+    }
+
     /// Returns whether the sources have delivered documents and labels. Until then the kernel keeps the rules that it has.
     fn knows_sources(&mut self, context: &Context<'_>) -> bool {
         if self.directory.is_none()
@@ -638,6 +676,8 @@ impl Policy {
         let records = &self.channel.records;
         let mut world = World::default();
         world.host.clone_from(&self.host_addresses);
+        world.exempt.clone_from(&self.exemptions);
+        world.ipv6 = self.members.ipv6();
         world.documents.extend(self.published().cloned());
         let settled = cluster.fill(&mut world);
         // A node tells of a new pod before the API server does. It cannot contradict the API server.
@@ -645,19 +685,29 @@ impl Policy {
             |endpoint: &Endpoint| !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint);
         for endpoint in self.members.remote_containers(context, records, counts) {
             world.set_holder(&endpoint.addresses, cluster.holder(&endpoint).as_ref());
+            world.set_unfiltered(&endpoint.addresses, &endpoint.unfiltered);
         }
         self.members.add_limited_hosts(records, &mut world);
         for (ifindex, port) in self.ports.iter() {
             let holder = port.endpoint.as_ref().and_then(|own| cluster.holder(own));
             let addresses = port.addresses();
             world.set_holder(&addresses, holder.as_ref());
+            world.set_unfiltered(&addresses, &self.others.unfiltered(&port.info));
             let local = LocalPort {
                 workload: holder.map(|holder| holder.workload),
                 addresses,
                 netns_id: port.info.netns_id,
+                secondary: None,
             };
             world.ports.insert(ifindex, local);
         }
+        self.add_secondary_ports(&mut world);
+        // The last sandbox must not escape by deleting the interface that has its labels.
+        let has_orphan = world
+            .ports
+            .values()
+            .any(|port| port.secondary.is_some() && port.workload.is_none());
+        world.may_have_sandboxes = self.may_have_sandboxes || has_orphan && self.last.world.closes_unknown();
         world.finish()
     }
 
@@ -672,7 +722,7 @@ impl Policy {
         if self.documents_lost {
             attempt.result.is_enabled = true;
             attempt.result.failure = Some(DOCUMENTS_LOST.to_owned());
-        } else if self.last.result.is_enabled || self.has_policies() {
+        } else if self.last.result.is_enabled || self.has_rules() {
             let mut world = self.world(context);
             self.follow_holders(context, &world);
             attempt.quarantined = self.add_quarantines(context, &mut world);
@@ -680,7 +730,8 @@ impl Policy {
             self.earlier = Arc::clone(&attempt.world);
             out.push(Output::Policy(PolicyOutput::Enforce(Snapshot {
                 world: Arc::clone(&attempt.world),
-                ports: self.ports.iter().map(|(_, port)| port.info.clone()).collect(),
+                ports: self.filtered_ports(),
+                interfaces: self.others.containers.clone(),
                 sources: self.sources.clone().unwrap_or_default().1,
                 is_first: !self.last.result.is_enabled,
             })));

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
 use weave_types::address::IpNetwork;
+use weave_types::ipv6_range::Ipv6Range;
 
 /// Addresses with a common prefix. When blocks are sorted, each comes directly before the blocks inside it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -51,6 +52,16 @@ impl Block {
     /// Returns whether `inner` lies in this block. `::/0` does not contain IPv4 addresses.
     pub(crate) fn contains(self, inner: Self) -> bool {
         self.len <= inner.len && inner.widen(self.len) == self && self.is_ipv4() == inner.is_ipv4()
+    }
+
+    /// Returns the IPv6 addresses that the block's addresses in the allocation range imply.
+    pub(crate) fn implied(self, range: Ipv6Range) -> Option<Self> {
+        let all = Self::from(IpNetwork::from(range.range()));
+        let shared = if self.contains(all) { all } else { self };
+        all.contains(shared).then(|| Self {
+            start: range.prefix().ip().to_bits() + (shared.start - all.start),
+            len: shared.len,
+        })
     }
 
     pub(crate) fn is_ipv4(self) -> bool {

@@ -8,7 +8,6 @@ mod identities;
 mod numbering;
 mod ranges;
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
@@ -95,7 +94,7 @@ impl Compiler {
                 return Some((remote.addresses, None));
             }
             let identity = self.identities.get(&self.criteria.properties(&remote))?;
-            let owner = identities::owner(world, address);
+            let owner = world.owner(address);
             Some((remote.addresses, Some(AddressIdentity { identity, owner })))
         };
         // Without rules, no address has an entry.
@@ -121,6 +120,7 @@ impl Compiler {
                 &workload.labels,
                 &workload.ports,
                 &workload.inherited,
+                &workload.egress,
                 world.quarantines_of(workload).next().map(|document| &document.id),
             );
             let rule_sets = *by_labels.entry(key).or_insert_with(|| {
@@ -131,6 +131,7 @@ impl Compiler {
                 rule_sets,
                 netns_id: port.netns_id.unwrap_or(-1),
                 grace_until_s: 0,
+                is_secondary: port.secondary.is_some().into(),
             };
             tables.ports.insert(*ifindex, rules);
         }
@@ -182,6 +183,30 @@ impl Compiler {
 }
 
 impl Tables {
+    /// Returns the verdicts that differ from those of the tables once `names` have led a container to an address. Each has
+    /// its first port and the length of its prefix, as in [`PortPrefix`].
+    #[must_use]
+    pub fn named_verdicts(
+        &self,
+        set: &RuleSet<'_>,
+        address: std::net::IpAddr,
+        names: &[String],
+    ) -> Vec<(Port, u8, Verdict)> {
+        let [plain, named] = [&[], names].map(|names| {
+            let remote = Remote {
+                names,
+                ..set.world.remote(address)
+            };
+            Decisions::new(set, &remote, set.about(&remote))
+        });
+        let mut verdicts = Vec::new();
+        for (ports, decision) in named.differences(&plain) {
+            let verdict = decision.verdict(|position| self.number_of(&set.rules[position]).0);
+            verdicts.extend(ranges::prefixes(ports).map(|(first, bits)| (first, bits, verdict)));
+        }
+        verdicts
+    }
+
     /// Replaces a rule set that does not fit by one that denies everything. Documents in audit mode still deny nothing.
     fn close(&mut self, rule_set: u32, set: &RuleSet<'_>) {
         let is_enforced = set.rules.iter().any(|placed| !placed.document.is_audit);
@@ -232,7 +257,7 @@ impl Tables {
         let outside = Remote::outside(Block::IPV6);
         // If a frame's addresses or ports cannot be read, every rule that denies is assumed to match it.
         let denying = positions_where(|placed| placed.rule.action == Action::Deny);
-        let unreadable = set.first_match(denying, &outside);
+        let unreadable = set.first_match(denying, &outside, ALL_PORTS.start);
         add(AddressIdentity::UNREADABLE, ALL_PORTS, unreadable)?;
 
         let for_anyone: Vec<usize> = positions_where(|placed| placed.rule.peers.is_empty()).collect();
@@ -270,8 +295,15 @@ impl Tables {
         Ok(verdicts)
     }
 
-    /// Returns the number of a rule. It follows from the rule's name, so that counters survive a restart.
+    /// Adds a rule to [`Self::rules`], and returns its number.
     fn name_rule(&mut self, placed: &PlacedRule<'_>) -> u32 {
+        let (number, name) = self.number_of(placed);
+        self.rules.insert(number, name);
+        number
+    }
+
+    /// Returns number and name of a rule. The number follows from the name, so that counters survive a restart.
+    fn number_of(&self, placed: &PlacedRule<'_>) -> (u32, RuleName) {
         let name = RuleName {
             document: placed.document.id.clone(),
             rule: placed.label(),
@@ -284,12 +316,8 @@ impl Tables {
             if placed.rule.tier == Tier::Isolation {
                 number |= Verdict::ISOLATION;
             }
-            match self.rules.entry(number) {
-                Entry::Occupied(taken) if *taken.get() != name => {}
-                entry => {
-                    entry.or_insert(name);
-                    return number;
-                }
+            if self.rules.get(&number).is_none_or(|taken| *taken == name) {
+                return (number, name);
             }
         }
     }

@@ -7,8 +7,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::block::Block;
+use crate::domains::DomainPattern;
 use crate::selector::Selector;
 use crate::workload::{Labels, protocol_name};
+use weave_types::ipv6_range::Ipv6Range;
 
 /// Annotation that puts a document into audit mode if its value is `"true"`.
 pub(crate) const AUDIT_ANNOTATION: &str = "weave.works/audit";
@@ -22,6 +24,9 @@ pub enum DocumentKind {
     NetworkPolicy,
     /// Labels of a namespace.
     Namespace,
+    /// Rules that are generated from a container's label.
+    #[serde(skip_deserializing)]
+    Label,
 }
 
 /// Name under which a document replaces earlier ones.
@@ -57,7 +62,7 @@ impl Display for DocumentId {
 }
 
 /// Valid document.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Document {
     pub id: DocumentId,
     /// Denials are reported, but not enforced.
@@ -76,10 +81,46 @@ impl Document {
     pub fn is_policy(&self) -> bool {
         self.policy.is_some()
     }
+
+    /// Returns a document for containers that the caller chooses.
+    pub(crate) fn generated(kind: DocumentKind, name: String, rules: [Vec<Rule>; 2]) -> Self {
+        let subject = Pods {
+            namespaces: Selector::default(),
+            labels: Selector::default(),
+        };
+        Self {
+            id: DocumentId {
+                kind,
+                namespace: String::new(),
+                name,
+            },
+            is_audit: false,
+            source: Value::Null,
+            labels: Labels::new(),
+            policy: Some(Policy {
+                priority: 0,
+                subject,
+                rules,
+            }),
+        }
+    }
+
+    /// Returns a copy whose `Deny` rules also have the IPv6 addresses that their IPv4 addresses imply; `None` if there are none.
+    pub(crate) fn denying_implied(&self, range: Ipv6Range) -> Option<Self> {
+        let mut rules = self.policy.as_ref()?.rules.iter().flatten();
+        if rules.all(|rule| rule.implied_denials(range).is_empty()) {
+            return None;
+        }
+        let mut copy = self.clone();
+        for rule in copy.policy.as_mut()?.rules.iter_mut().flatten() {
+            rule.peers.extend(rule.implied_denials(range));
+        }
+        Some(copy)
+    }
 }
 
 /// Rules for a group of containers.
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Policy {
     /// Order among the documents of a tier; lower numbers come first.
     pub(crate) priority: u16,
@@ -92,6 +133,8 @@ pub(crate) struct Policy {
 /// Groups of rules, in the order of evaluation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
+    /// See [`crate::sandbox`].
+    Label,
     Admin,
     NetworkPolicy,
     /// Denial of everything that no NetworkPolicy allows, for containers that at least one NetworkPolicy selects.
@@ -107,7 +150,7 @@ pub(crate) enum Action {
     Pass,
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Rule {
     pub(crate) tier: Tier,
     pub(crate) action: Action,
@@ -119,6 +162,16 @@ pub(crate) struct Rule {
     pub(crate) ports: Vec<Ports>,
 }
 
+impl Rule {
+    fn implied_denials(&self, range: Ipv6Range) -> Vec<Peer> {
+        let implied = self.peers.iter().filter_map(|peer| match peer {
+            Peer::Addresses { block, .. } if self.action == Action::Deny => block.implied(range),
+            _ => None,
+        });
+        implied.map(Peer::from).collect()
+    }
+}
+
 /// Containers, chosen by their labels and those of their namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Pods {
@@ -127,7 +180,7 @@ pub(crate) struct Pods {
 }
 
 /// Other ends of connections.
-#[derive(Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Peer {
     Pods(Pods),
     Nodes(Selector),
@@ -135,11 +188,31 @@ pub(crate) enum Peer {
         block: Block,
         except: Vec<Block>,
     },
+    /// See [`crate::domains`].
+    Domain(DomainPattern),
     /// Type that this version does not know. It matches nothing.
     Unsupported,
 }
 
-#[derive(Debug, PartialEq)]
+impl Peer {
+    pub(crate) fn domain(&self) -> Option<&DomainPattern> {
+        match self {
+            Self::Domain(pattern) => Some(pattern),
+            _ => None,
+        }
+    }
+}
+
+impl From<Block> for Peer {
+    fn from(block: Block) -> Self {
+        Self::Addresses {
+            block,
+            except: Vec::new(),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Ports {
     Range(u8, RangeInclusive<u16>),
     /// Port to which the destination container has given this name. The protocol is `None` if any matches.
@@ -174,6 +247,7 @@ impl Display for Peer {
             Self::Nodes(labels) => write!(f, "nodes with {labels}"),
             Self::Addresses { block, except } if except.is_empty() => block.fmt(f),
             Self::Addresses { block, except } => write!(f, "{block} except {}", join(except, " and ")),
+            Self::Domain(pattern) => pattern.fmt(f),
             Self::Unsupported => f.write_str("a type of peer that weave does not support"),
         }
     }

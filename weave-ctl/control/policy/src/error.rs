@@ -15,6 +15,14 @@ pub enum PolicyError {
     Port(String),
     #[error("{0:?} is not the name of a port: write a number without quotes, a range with endPort")]
     PortName(String),
+    #[error("{0:?} is not a domain name: write it like example.org or *.example.org")]
+    Domain(String),
+    #[error("a URL is not a destination: write it like example.org:443")]
+    Url,
+    #[error("it has several colons: separate entries with commas, and write IPv6 like [2001:db8::1]:443")]
+    Colons,
+    #[error("it is longer than {0} bytes: use wildcards, such as *.example.org")]
+    LabelTooLong(usize),
     #[error("write a label as KEY=VALUE")]
     LabelWithoutValue,
     #[error("container {0} has more than {1} labels: remove some")]

@@ -14,11 +14,11 @@ use weave_common::policy::{ICMP, ICMPV6, Verdict};
 use weave_types::network::Networks;
 
 use crate::Direction;
-use crate::PolicyError;
 use crate::document::{Action, Document, DocumentId, Tier};
 use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::workload::{Port, Workload};
 use crate::world::World;
+use crate::{PolicyError, sandbox};
 
 impl From<&DocumentId> for DocumentName {
     fn from(id: &DocumentId) -> Self {
@@ -405,7 +405,11 @@ fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> Ru
     let decision = set.decide_for(&remote, port);
     let mut reason = match decision {
         Decision::Open if set.rules.is_empty() => "open, no policy selects it".to_owned(),
+        Decision::Open if set.rules[0].rule.tier == Tier::Label => {
+            format!("listed in its label {}", sandbox::LABEL)
+        }
         Decision::Open => "open, no enforced rule matches".to_owned(),
+        Decision::Host if set.direction == Direction::Egress => "open to WeaveDNS on its own host".to_owned(),
         Decision::Host => "open to its own host".to_owned(),
         Decision::Allowed(position) => format!("permitted by {}", set.rules[position]),
         Decision::Audited(position) => format!("audit only; if enforced, blocked by {}", set.rules[position]),
@@ -417,7 +421,10 @@ fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> Ru
         if tier == Tier::Isolation {
             reason.push_str(": no rule matches");
         }
-        near_miss = near_miss::closest(set, &set.rules[position], &remote, port);
+        // No document can allow what the label does not list.
+        if tier != Tier::Label {
+            near_miss = near_miss::closest(set, &set.rules[position], &remote, port);
+        }
     }
     Ruling {
         action: decision.verdict(|_| 0).action,

@@ -63,7 +63,7 @@ pub fn documents(data: &[u8]) {
         LocalPort {
             workload: Some(workload),
             addresses,
-            netns_id: None,
+            ..LocalPort::default()
         },
     );
     let world = world.finish();

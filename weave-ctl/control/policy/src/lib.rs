@@ -46,6 +46,7 @@ mod authority_tests;
 pub mod block;
 pub mod compile;
 pub mod document;
+pub mod domains;
 mod error;
 pub mod explain;
 mod field;
@@ -60,6 +61,7 @@ mod parse;
 pub mod quarantine;
 pub mod records;
 pub mod rules;
+pub mod sandbox;
 mod selector;
 pub mod standing;
 #[cfg(test)]

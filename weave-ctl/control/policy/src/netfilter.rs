@@ -14,7 +14,7 @@ use weave_common::policy::mark::{DENIED, TRUSTED, Text};
 use crate::Direction;
 use crate::block::Block;
 use crate::document::{Action, Peer, join};
-use crate::rules::{ALL_PORTS, Audited, PlacedRule, RuleSet};
+use crate::rules::{ALL_PORTS, PlacedRule, RuleSet};
 use crate::selector::Match;
 use crate::workload::{Port, has_ports};
 use crate::world::{Remote, World};
@@ -27,10 +27,20 @@ const MAX_COMMENT: usize = 127;
 pub fn chains(world: &World, bridge: &str) -> Option<String> {
     let mut text = String::new();
     let mut numbers = BTreeMap::new();
-    let mut jumps: BTreeMap<(Direction, &str), Vec<String>> = BTreeMap::new();
-    for (address, holder) in &world.holders {
-        for direction in Direction::BOTH {
-            let set = RuleSet::of_documents(world, &holder.workload, direction, Audited::Ignored);
+    let mut jumps: BTreeMap<(Direction, &str, &str), Vec<String>> = BTreeMap::new();
+    // Another container can get an address of a secondary port while no daemon runs, and must not lose its own way out.
+    let into_bridge = format!("oifname \"{bridge}\" ");
+    let primary = world
+        .holders
+        .iter()
+        .map(|entry| (entry, &Direction::BOTH[..], ""));
+    let secondary = world
+        .secondary
+        .iter()
+        .map(|entry| (entry, &[Direction::Egress][..], into_bridge.as_str()));
+    for ((address, holder), directions, condition) in primary.chain(secondary) {
+        for &direction in directions {
+            let set = RuleSet::for_forwarding(world, &holder.workload, direction);
             if set.rules.is_empty() {
                 continue;
             }
@@ -41,7 +51,7 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
             });
             let jump = format!("{address} : jump rules{number}_0");
             jumps
-                .entry((direction, family((*address).into())))
+                .entry((direction, family((*address).into()), condition))
                 .or_default()
                 .push(jump);
         }
@@ -57,12 +67,16 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
         "chain judge {{\nmeta priority {trusted} return\nct state related return\n\
          oifname \"{bridge}\" ct status & (snat | dnat) == 0 return"
     );
-    for ((direction, ip), jumps) in jumps.iter().rev() {
+    for ((direction, ip, condition), jumps) in jumps.iter().rev() {
         let container = match direction {
             Direction::Egress => "ct original".to_owned(),
             Direction::Ingress => format!("meta priority != {denied} ct status snat ct reply"),
         };
-        let _ = writeln!(text, "{container} {ip} saddr vmap {{ {} }}", jumps.join(", "));
+        let _ = writeln!(
+            text,
+            "{condition}{container} {ip} saddr vmap {{ {} }}",
+            jumps.join(", ")
+        );
     }
     // Masquerading is decided after the first packet was forwarded, and only the forward hook can send a reset.
     // The daemon resets the sockets of containers, which that reset misses behind br_netfilter.
@@ -157,11 +171,15 @@ fn conditions(
             ends.push((format!("{end} {block} {except}"), common.clone()));
         }
     }
+    // Only the sender's port knows its names. It has judged the same destination, unless this host translates that.
+    if peers.iter().any(|peer| peer.domain().is_some()) {
+        ends.push(("ct status & dnat == 0 ".to_owned(), common.clone()));
+    }
     ends.retain(|_| is_wanted(&Remote::outside(Block::IPV6)));
     // A named port depends on the container at the other end, also where a block of addresses has matched it.
     let has_names = placed.has_named_ports();
     let mut groups: BTreeMap<_, Vec<&IpAddr>> = BTreeMap::new();
-    for address in world.holders.keys() {
+    for address in world.holders.keys().chain(world.secondary.keys()) {
         let remote = world.remote(*address);
         let is_named = |peer: &Peer| {
             (has_names || matches!(peer, Peer::Pods(_))) && world.matches(peer, &remote) != Match::No

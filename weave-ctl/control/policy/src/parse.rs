@@ -43,7 +43,7 @@ impl DocumentKind {
         match self {
             Self::ClusterNetworkPolicy => "policy.networking.k8s.io/v1alpha2",
             Self::NetworkPolicy => "networking.k8s.io/v1",
-            Self::Namespace => "v1",
+            Self::Namespace | Self::Label => "v1",
         }
     }
 }
@@ -82,7 +82,7 @@ impl Document {
             audit.text().and(audit.one_of(&[("true", ()), ("false", ())]))?;
         }
         let (labels, policy) = match kind {
-            DocumentKind::Namespace => (labels.labels()?, None),
+            DocumentKind::Namespace | DocumentKind::Label => (labels.labels()?, None),
             _ if !spec.exists() && root.is_strict => return Err(spec.invalid("is missing")),
             DocumentKind::NetworkPolicy => (Labels::new(), Some(network_policy(&spec, &namespace)?)),
             DocumentKind::ClusterNetworkPolicy => (Labels::new(), Some(cluster_policy(&spec)?)),
@@ -302,6 +302,11 @@ fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<R
     if rule.peers.is_empty() {
         return Err(peers.invalid("needs at least one peer"));
     }
+    // A container could avoid a denial by not resolving the name.
+    let has_domains = rule.peers.iter().any(|peer| peer.domain().is_some());
+    if has_domains && (direction, rule.action) != (Direction::Egress, Action::Accept) {
+        return Err(peers.invalid("may have domainNames only in an egress rule with the action Accept"));
+    }
     // The API demands that a rule with an unknown type of peer fails closed.
     if rule.action != Action::Accept && rule.peers.contains(&Peer::Unsupported) {
         rule.action = Action::Deny;
@@ -311,12 +316,16 @@ fn cluster_rule(field: &Field<'_>, tier: Tier, direction: Direction) -> Result<R
 }
 
 fn cluster_peers(field: &Field<'_>) -> Result<Vec<Peer>, Invalid> {
-    match choice(field, ["namespaces", "pods", "nodes", "networks"]) {
-        Ok(("networks", list)) => list.list(|item| {
-            Ok(Peer::Addresses {
-                block: block(item)?,
-                except: Vec::new(),
-            })
+    match choice(field, ["namespaces", "pods", "nodes", "networks", "domainNames"]) {
+        Ok(("networks", list)) => list.list(|item| block(item).map(Peer::from)),
+        // Pods do not ask WeaveDNS, so their names would open nothing.
+        Ok(("domainNames", _)) if !field.is_strict => Ok(vec![Peer::Unsupported]),
+        Ok(("domainNames", list)) => list.list(|item| {
+            let pattern = item
+                .text()?
+                .parse()
+                .map_err(|why: PolicyError| item.invalid(why.to_string()))?;
+            Ok(Peer::Domain(pattern))
         }),
         Ok(("nodes", labels)) => Ok(vec![Peer::Nodes(Selector::parse(&labels)?)]),
         Ok((name, pods)) => Ok(vec![Peer::Pods(cluster_pods(name, &pods)?)]),

@@ -5,14 +5,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+
 use weave_types::address::IpNetwork;
 
 use crate::Direction;
 use crate::block::Block;
-use crate::document::{Action, Document, DocumentId, DocumentKind, Peer, Pods, Policy, Rule, Tier};
-use crate::selector::Selector;
-use crate::workload::{Labels, Workload};
+use crate::document::{Action, Document, DocumentKind, Peer, Rule, Tier};
+use crate::workload::Workload;
 use crate::world::World;
 
 /// Statement of a host about the holder of one of its addresses.
@@ -42,10 +41,7 @@ pub(crate) struct Quarantine {
 impl UnconfirmedHost {
     /// Returns the rule that denies all traffic with the host; `None` if it has no address.
     fn rule(&self) -> Option<Rule> {
-        let peer = |network: &IpNetwork| Peer::Addresses {
-            block: Block::from(*network),
-            except: Vec::new(),
-        };
+        let peer = |network: &IpNetwork| Peer::from(Block::from(*network));
         // A rule without peers would apply to everybody.
         (!self.networks.is_empty()).then(|| Rule {
             tier: Tier::Admin,
@@ -64,26 +60,10 @@ impl World {
         let Some(workload) = port.and_then(|port| port.workload.clone()) else {
             return;
         };
-        let policy = Policy {
-            priority: 0,
-            subject: Pods {
-                namespaces: Selector::default(),
-                labels: Selector::default(),
-            },
-            rules: Direction::BOTH.map(|_| hosts.iter().filter_map(UnconfirmedHost::rule).collect()),
-        };
-        let document = Document {
-            id: DocumentId {
-                kind: DocumentKind::ClusterNetworkPolicy,
-                namespace: String::new(),
-                // No valid name begins with a parenthesis, and all sort after it.
-                name: format!("(quarantine of {address})"),
-            },
-            is_audit: false,
-            source: Value::Null,
-            labels: Labels::new(),
-            policy: Some(policy),
-        };
+        let rules = Direction::BOTH.map(|_| hosts.iter().filter_map(UnconfirmedHost::rule).collect());
+        // No valid name begins with a parenthesis, and all sort after it.
+        let name = format!("(quarantine of {address})");
+        let document = Document::generated(DocumentKind::ClusterNetworkPolicy, name, rules);
         self.quarantines.push(Quarantine { workload, document });
     }
 

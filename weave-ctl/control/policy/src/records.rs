@@ -47,6 +47,9 @@ pub struct Endpoint {
     pub addresses: Vec<IpAddr>,
     /// Time of the attachment in Unix milliseconds. It decides between equally credible claims to an address.
     pub since: u64,
+    /// Names of the container's interfaces on which no rule can be enforced (control.md 6.9).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unfiltered: Vec<String>,
 }
 
 impl Endpoint {
@@ -58,6 +61,7 @@ impl Endpoint {
             pod: None,
             addresses: Vec::new(),
             since: 0,
+            unfiltered: Vec::new(),
         }
     }
 

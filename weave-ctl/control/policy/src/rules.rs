@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::ops::Range;
+use std::sync::Arc;
 
 use weave_common::policy::{Verdict, protocol_port};
 
@@ -18,7 +19,7 @@ pub(crate) const ALL_PORTS: Range<u32> = 0..1 << 24;
 
 /// Treatment of documents in audit mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Audited {
+enum Audited {
     /// They count like all others.
     Included,
     /// Only enforced documents count.
@@ -61,6 +62,7 @@ impl<'a> PlacedRule<'a> {
         let direction = self.direction.name();
         let number = self.index + 1;
         match (self.rule.tier, self.rule.name.as_str()) {
+            (Tier::Label, name) => name.to_owned(),
             (Tier::Isolation, _) => format!("{direction} isolation"),
             (_, "") => format!("{direction} rule {number}"),
             (_, name) => format!("{direction} rule {number} ({name})"),
@@ -123,7 +125,7 @@ impl fmt::Display for PlacedRule<'_> {
 pub enum Decision {
     /// No rule applies.
     Open,
-    /// The other end is the container's own host (control.md 6.7).
+    /// The connection comes from the container's own host, or goes to an exempt port there (control.md 6.7).
     Host,
     Allowed(usize),
     /// Allowed, but denied if all documents in audit mode were enforced.
@@ -149,13 +151,14 @@ impl Decision {
     }
 }
 
-/// Properties on which the rule set of a container depends: direction, documents, [`RuleSet::readings`], and the ports
-/// that the container and its image name.
+/// Properties on which the rule set of a container depends: direction, documents, [`RuleSet::readings`], the ports
+/// that the container and its image name, and [`Workload::egress`].
 pub(crate) type RuleSetKey = (
     Direction,
     BTreeSet<DocumentId>,
     BTreeSet<Vec<Match>>,
     [BTreeSet<(String, Port)>; 2],
+    Option<String>,
 );
 
 /// Rules of one container for one direction, in the order of evaluation.
@@ -173,19 +176,28 @@ impl<'a> RuleSet<'a> {
     /// Collects the rules that apply to `subject` in one direction, including those in audit mode.
     #[must_use]
     pub fn new(world: &'a World, subject: &'a Workload, direction: Direction) -> Self {
-        Self::of_documents(world, subject, direction, Audited::Included)
+        Self::of_documents(
+            world,
+            subject,
+            direction,
+            world.policies().chain(world.sandbox_of(subject)),
+        )
     }
 
-    /// As [`Self::new`]; `audited` decides whether documents in audit mode are included.
-    pub(crate) fn of_documents(
+    /// Collects the enforced rules for a connection that this host passes on. The label of a sandbox is not among them: it lists
+    /// destinations as the container sees them, and its port has applied it.
+    pub(crate) fn for_forwarding(world: &'a World, subject: &'a Workload, direction: Direction) -> Self {
+        let enforced = world.policies().filter(|document| !document.is_audit);
+        Self::of_documents(world, subject, direction, enforced)
+    }
+
+    fn of_documents(
         world: &'a World,
         subject: &'a Workload,
         direction: Direction,
-        audited: Audited,
+        documents: impl Iterator<Item = &'a Arc<Document>>,
     ) -> Self {
-        let documents = world.policies().filter(|document| {
-            (audited == Audited::Included || !document.is_audit) && world.is_subject(document, subject)
-        });
+        let documents = documents.filter(|document| world.is_subject(document, subject));
         let mut rules: Vec<_> = (world
             .quarantines_of(subject)
             .chain(documents.map(|document| &**document)))
@@ -225,6 +237,7 @@ impl<'a> RuleSet<'a> {
             documents.into_iter().cloned().collect(),
             self.readings.clone(),
             ports,
+            self.subject.egress.clone(),
         )
     }
 
@@ -234,30 +247,51 @@ impl<'a> RuleSet<'a> {
         self.decide_for(&self.world.remote(remote), port)
     }
 
+    /// As [`Self::decide`], if these names have led the container to the address.
+    #[must_use]
+    pub fn decide_by_name(&self, remote: IpAddr, names: &[String], port: Port) -> Decision {
+        self.decide_for(
+            &Remote {
+                names,
+                ..self.world.remote(remote)
+            },
+            port,
+        )
+    }
+
+    /// Returns the positions of the rules whose peers may include `remote`.
+    pub(crate) fn about(&self, remote: &Remote<'_>) -> impl Iterator<Item = usize> + Clone {
+        (0..self.rules.len()).filter(move |position| {
+            let peers = &self.rules[*position].rule.peers;
+            peers.is_empty()
+                || peers
+                    .iter()
+                    .any(|peer| self.world.matches(peer, remote) != Match::No)
+        })
+    }
+
     pub(crate) fn decide_for(&self, remote: &Remote<'_>, port: Port) -> Decision {
         if self.direction == Direction::Ingress && remote.is_host {
             return Decision::Host;
         }
-        let applies = |placed: &PlacedRule<'_>| {
-            let peers = &placed.rule.peers;
-            let may_match = |peer| self.world.matches(peer, remote) != Match::No;
-            (peers.is_empty() || peers.iter().any(may_match))
-                && (placed.ports(self.subject, remote).iter()).any(|range| range.contains(&port.index()))
-        };
-        let matching = (0..self.rules.len()).filter(|position| applies(&self.rules[*position]));
-        self.first_match(matching, remote)
+        let matching = self.about(remote).filter(|position| {
+            let ranges = self.rules[*position].ports(self.subject, remote);
+            ranges.iter().any(|range| range.contains(&port.index()))
+        });
+        self.first_match(matching, remote, port.index())
     }
 
-    /// Decides by the positions of the rules that may match a connection with `remote`, in ascending order. Only rules
-    /// of [`Tier::Admin`] apply to connections with the container's own host. Where labels from images leave a doubt,
-    /// the strictest result counts.
+    /// Decides by the positions of the rules that may match a connection with `remote`, in ascending order. `port` is a
+    /// [`Port::index`]. Only rules of [`Tier::Admin`] apply to an exempt port. Where labels from images leave a doubt, the
+    /// strictest result counts.
     pub(crate) fn first_match(
         &self,
         matching: impl Iterator<Item = usize> + Clone,
         remote: &Remote<'_>,
+        port: u32,
     ) -> Decision {
-        // For ingress, the BPF programs recognise the host's packets by their origin, not by their address.
-        let is_to_host = remote.is_host && self.direction == Direction::Egress;
+        let is_exempt = self.direction == Direction::Egress
+            && remote.exempt_ports().iter().any(|ports| ports.contains(&port));
         let decide_in = |reading: &[Match], audited: Audited| {
             // Tier whose remaining rules are certainly skipped, and tier whose remaining rules may be.
             let mut passed = None;
@@ -271,7 +305,7 @@ impl<'a> RuleSet<'a> {
                 let selects = reading.get(position).copied().unwrap_or(Match::Yes);
                 let subject = document.policy.as_ref().map(|policy| &policy.subject);
                 match rule.action {
-                    _ if is_to_host && rule.tier != Tier::Admin => return decision.max(Decision::Host),
+                    _ if is_exempt && rule.tier != Tier::Admin => decision = decision.max(Decision::Host),
                     _ if document.is_audit && audited == Audited::Ignored || passed == Some(rule.tier) => {}
                     _ if selects == Match::No || accepted.contains(&subject) => {}
                     Action::Deny => return Decision::Denied(position),

@@ -232,7 +232,7 @@ fn on_node(cluster: &Cluster) -> World {
         LocalPort {
             workload,
             addresses,
-            netns_id: None,
+            ..LocalPort::default()
         },
     );
     world

@@ -44,7 +44,7 @@ fn world(documents: impl IntoIterator<Item = Document>) -> World {
         let port = LocalPort {
             workload: Some(Arc::clone(&workload)),
             addresses: vec![address(number)],
-            netns_id: None,
+            ..LocalPort::default()
         };
         world.ports.insert(number.into(), port);
         world.holders.insert(

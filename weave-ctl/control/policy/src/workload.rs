@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-use crate::PolicyError;
+use crate::{PolicyError, sandbox};
 use serde::{Deserialize, Serialize};
 use weave_common::policy::{ICMP, ICMPV6, SCTP, TCP, UDP, protocol_port};
 use weave_mesh::sanitize::printable;
@@ -44,6 +44,9 @@ pub struct Workload {
     pub ports: BTreeSet<(String, Port)>,
     #[serde(skip_serializing_if = "Inherited::is_empty")]
     pub inherited: Inherited,
+    /// Value of the label [`sandbox::LABEL`]. It only restricts, so that of the image counts too.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress: Option<String>,
 }
 
 /// What a container's image says about the container. Docker merges the labels of an image with those that the operator
@@ -89,6 +92,7 @@ impl Workload {
         if labels.len() > MAX_LABELS {
             return Err(PolicyError::TooManyLabels(name.to_owned(), MAX_LABELS));
         }
+        let egress = labels.get(sandbox::LABEL).map(|value| sandbox::normalise(value));
         let (of_image, labels): (Labels, Labels) =
             labels.into_iter().partition(|(key, _)| inherited.contains(key));
         let text = |text: &str| printable(text.as_bytes()).to_string();
@@ -114,6 +118,7 @@ impl Workload {
                 labels: selectable(of_image),
             },
             labels: selectable(labels),
+            egress,
         })
     }
 
@@ -128,6 +133,7 @@ impl Workload {
         let labels = labels.flat_map(<[&String; 2]>::from);
         let mut texts = labels
             .chain([&self.name])
+            .chain(&self.egress)
             .chain(self.namespaces())
             .chain(self.ports.iter().map(|(name, _)| name));
         texts.all(|text| !text.contains(char::is_control))
@@ -265,6 +271,8 @@ pub fn parse_label(text: &str) -> Result<(String, String), PolicyError> {
     check_key(key)?;
     if key.starts_with(PORT_LABEL) {
         value.parse::<Port>()?;
+    } else if key == sandbox::LABEL {
+        sandbox::check(value)?;
     } else {
         check_value(value)?
     }

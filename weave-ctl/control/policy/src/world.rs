@@ -4,14 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use std::ops::Range;
+
+use weave_common::policy::{AddressIdentity, TCP, UDP, protocol_port};
+use weave_mesh::reconcile::mix;
 use weave_types::address::IpNetwork;
+use weave_types::ipv6_range::Ipv6Range;
 
 use crate::Direction;
 use crate::block::Block;
 use crate::document::{Action, Document, NAME_LABEL, Peer, Pods};
 use crate::kubernetes::directory::Directory;
 use crate::quarantine::Quarantine;
-use crate::rules::{Decision, PlacedRule, RuleSet};
+use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet};
+use crate::sandbox;
 use crate::selector::Match;
 use crate::workload::{Inherited, Labels, Port, Workload};
 
@@ -25,8 +31,22 @@ pub struct World {
     pub(crate) limited: BTreeMap<Block, Arc<Workload>>,
     /// Interfaces of this host's containers, by the interface index of their port.
     pub ports: BTreeMap<u32, LocalPort>,
+    /// Containers of this host, by their addresses on secondary ports. These addresses mean something else on other hosts.
+    pub secondary: BTreeMap<IpAddr, Holder>,
+    /// Names of the interfaces on which no rule can be enforced, by the addresses of their containers on all hosts.
+    pub unfiltered: BTreeMap<IpAddr, Vec<String>>,
     /// Addresses of this host.
     pub host: BTreeSet<IpAddr>,
+    /// Addresses of this host at which something needs no egress rule.
+    pub exempt: BTreeMap<IpAddr, Exemption>,
+    /// Range of the IPv6 addresses that IPv4 addresses imply.
+    pub ipv6: Option<Ipv6Range>,
+    /// Whether a container with unknown labels may be a sandbox that an earlier daemon has confined.
+    pub may_have_sandboxes: bool,
+    /// Generated documents, by the value of [`sandbox::LABEL`].
+    pub(crate) sandboxes: BTreeMap<String, Arc<Document>>,
+    /// Names that have led to an address, by the container's own address and that one. Only commands have them.
+    pub(crate) resolved: BTreeMap<(IpAddr, IpAddr), Vec<String>>,
     /// Labels of Kubernetes nodes, by address.
     pub(crate) nodes: BTreeMap<IpAddr, Labels>,
     /// Internal addresses of each node, by the addresses of its bridge.
@@ -39,6 +59,29 @@ pub struct World {
     pub(crate) quarantines: Vec<Quarantine>,
     /// Labels of the namespaces, by name.
     namespaces: BTreeMap<String, Labels>,
+}
+
+/// Destination on a container's own host that only the tier `Admin` can deny (control.md 6.7).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Exemption {
+    /// WeaveDNS answers at port 53.
+    Dns,
+    /// IPVS translates the address of a Service, and the result is judged.
+    VirtualServer,
+}
+
+impl Exemption {
+    /// Returns the ports, as ranges of [`Port::index`].
+    pub(crate) fn ports(self) -> &'static [Range<u32>] {
+        const DNS: [Range<u32>; 2] = [
+            protocol_port(TCP, 53)..protocol_port(TCP, 54),
+            protocol_port(UDP, 53)..protocol_port(UDP, 54),
+        ];
+        match self {
+            Self::Dns => &DNS,
+            Self::VirtualServer => &[ALL_PORTS],
+        }
+    }
 }
 
 /// Address and port of a Kubernetes Service.
@@ -66,6 +109,17 @@ pub struct LocalPort {
     pub addresses: Vec<IpAddr>,
     /// ID of the container's network namespace in that of the host.
     pub netns_id: Option<i32>,
+    /// `None` for a port of the weave bridge.
+    pub secondary: Option<Secondary>,
+}
+
+/// Host end of an interface that weave has not made, such as Docker's `eth0` (control.md 6.9).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Secondary {
+    /// Interface index of the container's port on the weave bridge; `None` if that is gone.
+    pub primary: Option<u32>,
+    /// Name of the bridge that the port belongs to, if any.
+    pub bridge: Option<String>,
 }
 
 /// Other end of a connection, with all that rules can ask about it.
@@ -77,6 +131,9 @@ pub(crate) struct Remote<'a> {
     /// Further addresses by which blocks match it: a node's packets to pods come from its bridge.
     pub(crate) aliases: &'a [IpAddr],
     pub(crate) is_host: bool,
+    pub(crate) exemption: Option<Exemption>,
+    /// Names that have led the container to the address.
+    pub(crate) names: &'a [String],
 }
 
 impl Remote<'_> {
@@ -88,6 +145,16 @@ impl Remote<'_> {
             node: None,
             aliases: &[],
             is_host: false,
+            exemption: None,
+            names: &[],
+        }
+    }
+
+    /// Returns the ports that need no egress rule, as ranges of [`Port::index`].
+    pub(crate) fn exempt_ports(&self) -> &'static [Range<u32>] {
+        match self.exemption {
+            Some(exemption) if self.is_host => exemption.ports(),
+            _ => &[],
         }
     }
 }
@@ -100,6 +167,11 @@ impl World {
         self.documents.reverse();
         self.documents.sort_by(|a, b| a.id.cmp(&b.id));
         self.documents.dedup_by(|a, b| a.id == b.id);
+        for document in &mut self.documents {
+            if let Some(extended) = self.ipv6.and_then(|range| document.denying_implied(range)) {
+                *document = Arc::new(extended);
+            }
+        }
         for document in self.documents.iter().filter(|document| !document.is_policy()) {
             self.namespaces
                 .insert(document.id.name.clone(), document.labels.clone());
@@ -107,6 +179,12 @@ impl World {
         let workloads = (self.holders.values().map(|holder| &holder.workload))
             .chain(self.limited.values())
             .chain(self.ports.values().flat_map(|port| &port.workload));
+        for value in workloads.clone().flat_map(|workload| &workload.egress) {
+            if !self.sandboxes.contains_key(value) {
+                self.sandboxes
+                    .insert(value.clone(), Arc::new(sandbox::document(value)));
+            }
+        }
         for namespace in workloads.flat_map(|workload| workload.namespaces()) {
             if !self.namespaces.contains_key(namespace) {
                 self.namespaces.insert(namespace.clone(), Labels::new());
@@ -126,6 +204,23 @@ impl World {
                 Some(holder) => self.holders.insert(*address, holder.clone()),
                 None => self.holders.remove(address),
             };
+        }
+    }
+
+    /// Sets the unfiltered interfaces of the container with these addresses. Other hosts may send any text as their names.
+    pub fn set_unfiltered(&mut self, addresses: &[IpAddr], names: &[String]) {
+        let printable = Vec::from_iter(
+            names
+                .iter()
+                .take(8)
+                .map(|name| name.escape_debug().take(32).collect()),
+        );
+        for address in addresses {
+            if printable.is_empty() {
+                self.unfiltered.remove(address);
+            } else {
+                self.unfiltered.insert(*address, printable.clone());
+            }
         }
     }
 
@@ -168,8 +263,9 @@ impl World {
             || self.nodes != earlier.nodes
     }
 
-    fn has_same_documents(&self, other: &Self) -> bool {
-        (self.documents.iter().map(Arc::as_ptr)).eq(other.documents.iter().map(Arc::as_ptr))
+    pub(crate) fn has_same_documents(&self, other: &Self) -> bool {
+        let mut pairs = self.documents.iter().zip(&other.documents);
+        self.documents.len() == other.documents.len() && pairs.all(|(a, b)| Arc::ptr_eq(a, b) || a == b)
     }
 
     /// Returns the addresses whose container is another than in `earlier`; `None` if more than that has changed.
@@ -177,7 +273,8 @@ impl World {
         let is_same = self.has_same_documents(earlier)
             && (&self.ports, &self.host, &self.nodes) == (&earlier.ports, &earlier.host, &earlier.nodes)
             && (&self.bridges, &self.quarantines) == (&earlier.bridges, &earlier.quarantines)
-            && self.limited == earlier.limited;
+            && self.limited == earlier.limited
+            && self.exempt == earlier.exempt;
         let mut changed = Vec::new();
         let mut old = earlier.holders.iter().peekable();
         for (address, holder) in is_same.then_some(&self.holders)? {
@@ -197,6 +294,26 @@ impl World {
         self.documents.iter().filter(|document| document.is_policy())
     }
 
+    /// Returns whether this host has anything to enforce or to audit.
+    #[must_use]
+    pub fn has_rules(&self) -> bool {
+        self.policies().next().is_some() || self.closes_unknown()
+    }
+
+    /// Returns whether the ports of containers with unknown labels are closed.
+    #[must_use]
+    pub fn closes_unknown(&self) -> bool {
+        let mut local = self.ports.values().flat_map(|port| &port.workload);
+        self.may_have_sandboxes
+            || self.enforced_on(None).is_some()
+            || local.any(|workload| workload.egress.is_some())
+    }
+
+    /// Returns the document that is generated from a container's label.
+    pub(crate) fn sandbox_of(&self, workload: &Workload) -> Option<&Arc<Document>> {
+        self.sandboxes.get(workload.egress.as_ref()?)
+    }
+
     /// Returns a policy that selects the container and is not in audit mode. For `None`, a container with unknown
     /// labels, every such policy counts.
     #[must_use]
@@ -205,6 +322,7 @@ impl World {
             |document: &Document| workload.is_none_or(|workload| self.is_subject(document, workload));
         self.policies()
             .find(|document| !document.is_audit && applies(document))
+            .or_else(|| self.sandbox_of(workload?))
     }
 
     /// Returns the policies whose verdicts depend on whether a host knows the container of a port. All others treat its
@@ -231,7 +349,7 @@ impl World {
                 let is_forbidden = placed.rule.action != Action::Accept && contains(block);
                 is_egress && (is_forbidden || except.iter().any(contains))
             }
-            Peer::Nodes(_) | Peer::Unsupported => false,
+            Peer::Nodes(_) | Peer::Unsupported | Peer::Domain(_) => false,
         };
         let names_ports = !workload.ports.is_empty() || !workload.inherited.ports.is_empty();
         placed.rule.peers.iter().any(names_it) || is_egress && names_ports && placed.has_named_ports()
@@ -283,10 +401,11 @@ impl World {
             .all(|(direction, own, other)| match self.workload(own) {
                 Some(workload) => {
                     let remote = self.remote_of(own, other);
-                    let decision = RuleSet::new(self, workload, direction).decide_for(&remote, port);
+                    let decision =
+                        RuleSet::for_forwarding(self, workload, direction).decide_for(&remote, port);
                     client == target || !matches!(decision, Decision::Denied(_))
                 }
-                None => self.port_of(own).is_none() || self.enforced_on(None).is_none(),
+                None => self.port_of(own).is_none() || !self.closes_unknown(),
             })
     }
 
@@ -294,6 +413,7 @@ impl World {
     pub(crate) fn remote_of(&self, own: IpAddr, other: IpAddr) -> Remote<'_> {
         let mut remote = self.remote(other);
         remote.is_host = other.is_loopback() || remote.is_host && self.port_of(own).is_some();
+        remote.names = self.resolved.get(&(own, other)).map_or(&[], Vec::as_slice);
         remote
     }
 
@@ -310,7 +430,43 @@ impl World {
     /// Returns the container that has an address.
     #[must_use]
     pub fn workload(&self, address: IpAddr) -> Option<&Workload> {
-        self.holders.get(&address).map(|holder| &*holder.workload)
+        let holder = self
+            .holders
+            .get(&address)
+            .or_else(|| self.secondary.get(&address));
+        holder.map(|holder| &*holder.workload)
+    }
+
+    /// Returns all ports of the container behind the port with this interface index, including that one.
+    pub fn ports_beside(&self, ifindex: u32) -> impl Iterator<Item = (u32, &LocalPort)> {
+        let primary = |ifindex, port: &LocalPort| {
+            port.secondary
+                .as_ref()
+                .and_then(|one| one.primary)
+                .unwrap_or(ifindex)
+        };
+        let own = self.ports.get(&ifindex);
+        let all = self.ports.iter().map(|(ifindex, port)| (*ifindex, port));
+        all.filter(move |(index, other)| {
+            own.is_some_and(|own| {
+                let shares_namespace = own.netns_id.is_some() && own.netns_id == other.netns_id;
+                shares_namespace || primary(ifindex, own) == primary(*index, other)
+            })
+        })
+    }
+
+    /// Returns [`AddressIdentity::owner`] of an address.
+    #[must_use]
+    pub fn owner(&self, address: IpAddr) -> u32 {
+        let number = |holder: &Holder| {
+            (mix(holder.instance) as u32 & !AddressIdentity::SECONDARY).max(AddressIdentity::HOST + 1)
+        };
+        match (self.holders.get(&address), self.secondary.get(&address)) {
+            (Some(holder), _) => number(holder),
+            (None, Some(holder)) => number(holder) | AddressIdentity::SECONDARY,
+            (None, None) if self.host.contains(&address) => AddressIdentity::HOST,
+            (None, None) => 0,
+        }
     }
 
     /// Returns whether an address and port are those of a Kubernetes Service that has only pods behind it.
@@ -356,6 +512,7 @@ impl World {
                 is_inside(remote.addresses) || !is_excepted(remote.addresses) && aliases.any(is_inside)
             }
             Peer::Unsupported => false,
+            Peer::Domain(pattern) => remote.names.iter().any(|name| pattern.matches(name)),
         };
         if is_match { Match::Yes } else { Match::No }
     }
@@ -376,6 +533,8 @@ impl World {
             },
             // A container may have the same address as another network's interface on this host.
             is_host: workload.is_none() && self.host.contains(&address),
+            exemption: self.exempt.get(&address).copied(),
+            names: &[],
         }
     }
 }

@@ -304,10 +304,10 @@ async fn run_once(
 
     let started = weave_linux::ticks::start();
     let docker_status = docker.status();
-    let has_rules = host.policy().is_enabled().await;
+
     let is_ephemeral = host_key.is_ephemeral();
     let secrets = (passwords.clone(), host_key);
-    let config = settings::node(&options, &initial, secrets, prepared.paths(), has_rules);
+    let config = settings::node(&options, &initial, secrets, prepared.paths());
     let mut node = Node::new(time_since(started), config, store.saved(saved.identity)?)
         .map_err(|error| store.damaged(&error))?;
     let control = ControlPlane {

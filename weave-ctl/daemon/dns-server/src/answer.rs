@@ -358,9 +358,14 @@ fn put_nxdomain(query: &Query<'_>, question: Question<'_>, out: &mut Vec<u8>) ->
 
 /// Writes a SERVFAIL response.
 pub(crate) fn put_servfail(request: &[u8], out: &mut Vec<u8>) {
+    put_error(request, rcode::SERVFAIL, out);
+}
+
+/// Writes a response without records.
+pub(crate) fn put_error(request: &[u8], code: u16, out: &mut Vec<u8>) {
     out.clear();
     if let Ok(query) = Query::read(request) {
-        put_head(out, query.header, query.question, rcode::SERVFAIL);
+        put_head(out, query.header, query.question, code);
     }
 }
 

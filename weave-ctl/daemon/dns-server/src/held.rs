@@ -1,4 +1,5 @@
-//! Queries that wait for the zone after a start (see [`weave_names::gaps`]).
+//! Queries that have to wait: for the zone after a start (see [`weave_names::gaps`]), for a check of outside names, or for
+//! their client's egress rules.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -8,7 +9,9 @@ use rand::rngs::SmallRng;
 use tokio::time::{Instant, sleep};
 
 use super::answer::{ResponseBuilder, Verdict, put_servfail};
+use super::egress::Restriction;
 use super::server::Shared;
+use super::shadowing::OutsideNames;
 use super::tcp::resolve_upstream;
 use crate::wire::Transport;
 
@@ -20,6 +23,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Query with its sender.
+#[derive(Clone)]
 pub(crate) struct Request {
     pub(crate) message: Vec<u8>,
     pub(crate) from: Ipv4Addr,
@@ -29,7 +33,7 @@ pub(crate) struct Request {
 }
 
 /// Returns the response to a query as soon as it is known; nothing if there is to be none.
-pub(crate) async fn answer(shared: &Shared, request: Request) -> Vec<u8> {
+pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
     let mut builder = ResponseBuilder::new(shared.local.clone(), SmallRng::seed_from_u64(rand::random()));
     let mut out = Vec::new();
     let deadline = Instant::now() + TIMEOUT;
@@ -39,28 +43,57 @@ pub(crate) async fn answer(shared: &Shared, request: Request) -> Vec<u8> {
                 .networks()
                 .client(request.transport, request.from, request.to),
         );
-        let verdict = builder.answer(
-            &request.message,
-            &shared.zone.read(),
-            &shared.outside,
-            client,
-            &mut out,
-        );
+        let restriction = shared.egress.restriction(&shared.zone.read(), client.asker);
+        let restricted = match restriction {
+            Restriction::None => None,
+            Restriction::Rules(restricted) => Some(restricted),
+            Restriction::Unknown => {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+        };
+        let mut outside = &*shared.outside;
+        let unchecked = OutsideNames::default();
+        if let Some(sandbox) = restricted.as_ref().filter(|client| client.rules.is_sandbox()) {
+            let search = outside.search_list(&shared.zone.read(), client.asker);
+            match shared.egress.screen(sandbox, &search.domains, &request.message) {
+                Ok(question) => request.message = question,
+                Err(response) => {
+                    shared.counters.count(Verdict::Refused);
+                    return response;
+                }
+            }
+            // The check would ask for names that the sandbox does not list.
+            outside = &unchecked;
+        }
+        let verdict = builder.answer(&request.message, &shared.zone.read(), outside, client, &mut out);
         shared.counters.count(verdict);
+        let upstream = match &restricted {
+            Some(restricted) => shared.upstream_for(restricted, client.asker),
+            None => shared.upstream(builder.bypasses_docker),
+        };
         match verdict {
-            Verdict::Hold if builder.unchecked.is_empty() => sleep(RETRY_INTERVAL).await,
+            Verdict::Hold if builder.unchecked.is_empty() => {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            }
             Verdict::Hold => {
-                let names = std::mem::take(&mut builder.unchecked);
                 shared
                     .outside
-                    .check(names, shared.upstream(builder.bypasses_docker))
+                    .check(std::mem::take(&mut builder.unchecked), upstream)
                     .await;
+                continue;
             }
-            Verdict::Forward => {
-                return resolve_upstream(shared, shared.upstream(builder.bypasses_docker), request).await;
-            }
-            _ => return out,
+            Verdict::Forward => out = resolve_upstream(shared, upstream, client.asker, request.clone()).await,
+            _ => {}
         }
+        if let Some(restricted) = &restricted {
+            shared
+                .egress
+                .open(restricted, verdict, &request.message, &mut out)
+                .await;
+        }
+        return out;
     }
     shared.counters.count(Verdict::Failed);
     put_servfail(&request.message, &mut out);

@@ -38,6 +38,9 @@ pub struct Settings {
     pub(crate) listen: Listen,
     pub(crate) addresses: Vec<SocketAddrV4>,
     pub(crate) networks: ClientNetworks,
+    /// Clients that get no answer, because only the daemon knows which names they may resolve.
+    #[serde(default)]
+    pub(crate) sandboxes: Vec<IpAddr>,
     pub(crate) resolv_conf: Option<PathBuf>,
     pub(crate) upstream_port: u16,
     pub(crate) timeout: Duration,
@@ -180,6 +183,7 @@ impl Forwarder {
     /// Returns a slot, unless the client may not resolve outside names or has used its share.
     fn admit(&self, client: Ipv4Addr, transport: Transport) -> Option<Slot> {
         match self.settings.networks.client(transport, client, None).access {
+            _ if self.settings.sandboxes.contains(&client.into()) => None,
             Access::Full => self.pending.acquire(client),
             Access::Local | Access::Denied => None,
         }
@@ -245,6 +249,7 @@ mod tests {
             listen: Listen::At(address),
             addresses: vec![address],
             networks: ClientNetworks::default(),
+            sandboxes: Vec::new(),
             resolv_conf: Some(file.path().to_owned()),
             upstream_port: start_upstream().await,
             timeout: Duration::from_secs(60),

@@ -36,11 +36,13 @@ mod batch;
 mod cache;
 pub mod client;
 pub(crate) mod counters;
+pub mod egress;
 pub mod fallback;
 #[doc(hidden)]
 pub mod fuzzing;
 mod held;
 pub mod host_fallback;
+pub mod lookups;
 mod other_servers;
 mod quota;
 mod resolv;

@@ -71,11 +71,11 @@ impl ResolvConf {
         }
     }
 
-    /// Uses one fixed server.
-    pub(crate) fn fixed(server: SocketAddr) -> Self {
+    /// Uses fixed servers.
+    pub(crate) fn fixed(servers: Vec<SocketAddr>) -> Self {
         Self {
-            servers: vec![server],
-            ..Self::new(None, server.port())
+            servers,
+            ..Self::new(None, 0)
         }
     }
 

@@ -14,10 +14,12 @@ use tokio::task::JoinHandle;
 use weave_sockets::{Claim, DnsPart, Key};
 use weave_types::sockopt;
 
-use super::answer::{Access, Client, LocalDomain};
+use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict};
 use super::counters::{Counters, Counts};
+use super::egress::{Egress, Opening, Restricted, Restriction};
 use super::held::MAX_HELD;
 use super::host_fallback::Settings;
+use super::lookups::Lookups;
 use super::quota::Quota;
 use super::shadowing::OutsideNames;
 use super::udp::Responder;
@@ -25,7 +27,8 @@ use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
 use super::{other_servers, tcp, udp};
 use crate::wire::Transport;
 use weave_names::containers::Asker;
-use weave_names::zone::SharedZone;
+use weave_names::zone::{SharedZone, Zone};
+use weave_policy::domains::RestrictedClients;
 
 /// Port of DNS.
 pub const PORT: u16 = 53;
@@ -85,6 +88,8 @@ pub struct Config {
     pub resolv_conf: Option<PathBuf>,
     /// Port of the upstream servers.
     pub upstream_port: u16,
+    /// Whether the queries of containers wait for [`Handle::set_restricted`], because an earlier daemon has left rules.
+    pub awaits_policy: bool,
 }
 
 /// Error of a server that cannot listen on its address.
@@ -125,6 +130,9 @@ pub(crate) struct Shared {
     upstream: Arc<Upstream>,
     inside: Option<Inside>,
     pub(super) outside: Arc<OutsideNames>,
+    pub(super) egress: Arc<Egress>,
+    /// Servers that the user has chosen for the sandbox in which this server runs.
+    chosen: OnceLock<Arc<Upstream>>,
     pub(super) counters: Arc<Counters>,
     /// Quota of queries that wait for upstream servers.
     pub(super) pending: Arc<Quota>,
@@ -216,6 +224,45 @@ impl Shared {
         }
     }
 
+    /// Returns the servers for a client with egress rules. Docker's server may send its queries through the container's own
+    /// interface, where those rules apply.
+    pub(super) fn upstream_for(&self, client: &Restricted, asker: Asker) -> &Arc<Upstream> {
+        let Some((of_host, _)) = &self.inside else {
+            return &self.upstream;
+        };
+        let zone = self.zone.read();
+        let chosen = zone
+            .containers
+            .find(asker)
+            .map_or(&[][..], |container| &container.nameservers);
+        if chosen.is_empty() {
+            return of_host;
+        }
+        if !client.rules.is_sandbox() {
+            return &self.upstream;
+        }
+        self.chosen.get_or_init(|| {
+            let servers = chosen.iter().map(|ip| SocketAddr::new(*ip, PORT)).collect();
+            Arc::new(Upstream::new(ServerSource::Fixed(servers), of_host.timeout()))
+        })
+    }
+
+    /// As [`ResponseBuilder::answer`], but holds the queries of clients with egress rules.
+    pub(super) fn answer(
+        &self,
+        builder: &mut ResponseBuilder<impl rand::Rng>,
+        request: &[u8],
+        zone: &Zone,
+        client: Client,
+        out: &mut Vec<u8>,
+    ) -> Verdict {
+        out.clear();
+        match self.egress.restriction(zone, client.asker) {
+            Restriction::None => builder.answer(request, zone, &self.outside, client, out),
+            Restriction::Unknown | Restriction::Rules(_) => Verdict::Hold,
+        }
+    }
+
     /// Returns the client as the container in which this server runs, if it does.
     pub(super) fn identify(&self, client: Client) -> Client {
         let asker = self
@@ -290,6 +337,39 @@ impl Handle {
         Vec::from_iter(taken)
     }
 
+    /// Returns whether a container's query for port 53 of this address of the host reaches this server, and no other.
+    #[must_use]
+    pub fn serves_containers_at(&self, ip: Ipv4Addr) -> bool {
+        if let Listen::At(given) = self.0.listen {
+            return given.port() == PORT && [ip, Ipv4Addr::UNSPECIFIED].contains(given.ip());
+        }
+        // A server that listens on all addresses does not get those of the weave bridge.
+        if self.0.networks().bridge.iter().any(|(address, _)| *address == ip) {
+            return self.addresses().iter().any(|address| *address.ip() == ip);
+        }
+        self.answers_at(ip)
+    }
+
+    /// Sets the clients that have egress rules.
+    pub fn set_restricted(&self, clients: RestrictedClients) {
+        let before = self.0.egress.sandboxes();
+        self.0.egress.set_clients(clients);
+        if self.0.egress.sandboxes() != before {
+            self.notify_observer();
+        }
+    }
+
+    /// Sets the receiver of the addresses that such clients are about to get. Only the first call has an effect.
+    pub fn set_opener(&self, opener: mpsc::UnboundedSender<Opening>) {
+        self.0.egress.opener.get_or_init(|| opener);
+    }
+
+    /// Returns the recent lookups of containers.
+    #[must_use]
+    pub fn lookups(&self) -> &Lookups {
+        &self.0.egress.lookups
+    }
+
     fn answers_at(&self, ip: Ipv4Addr) -> bool {
         let gives_way = |address| self.0.listen.redirects_to(address) && other_servers::listen_at(ip);
         self.addresses()
@@ -336,7 +416,11 @@ impl Handle {
         let server = Server::new(
             names,
             (docker, Some((upstream.clone(), asker))),
-            (self.0.counters.clone(), self.0.responder.clone()),
+            (
+                self.0.counters.clone(),
+                self.0.responder.clone(),
+                self.0.egress.clone(),
+            ),
             Listen::At(address),
         );
         let listener = Listener::start_in_container(&server.0.0, udp, tcp, address, claims);
@@ -392,9 +476,11 @@ impl Handle {
             return;
         };
         let addresses = self.addresses();
-        if lock(&self.0.listeners).closed {
+        // The lock keeps older settings from being saved after newer ones.
+        let listeners = lock(&self.0.listeners);
+        let (Some(sandboxes), false) = (self.0.egress.sandboxes(), listeners.closed) else {
             return;
-        }
+        };
         let networks = self.0.networks().clone();
         let resolv_conf = config.resolv_conf.as_ref();
         notify(Settings {
@@ -402,6 +488,7 @@ impl Handle {
             listen: config.listen,
             addresses,
             networks,
+            sandboxes,
             resolv_conf: resolv_conf.and_then(|path| std::path::absolute(path).ok()),
             upstream_port: config.upstream_port,
             timeout: config.fallback_timeout,
@@ -615,7 +702,9 @@ impl Server {
         let source = ServerSource::File(config.resolv_conf, config.upstream_port);
         let upstream = Upstream::new(source, config.fallback_timeout);
         let responder = Responder::new(config.local.clone().beside_docker());
-        let common = (Arc::default(), Arc::new(Mutex::new(responder)));
+        let clients = (!config.awaits_policy).then(RestrictedClients::new);
+        let egress = Egress::new(crate::wire::text(&config.local.domain), clients);
+        let common = (Arc::default(), Arc::new(Mutex::new(responder)), Arc::new(egress));
         let server = Self::new((config.local, zone), (upstream, None), common, config.listen);
         if let Listen::At(address) = config.listen {
             let shared = &server.0.0;
@@ -628,7 +717,7 @@ impl Server {
     fn new(
         (local, zone): (LocalDomain, SharedZone),
         (upstream, inside): (Upstream, Option<Inside>),
-        (counters, responder): (Arc<Counters>, Arc<Mutex<Responder>>),
+        (counters, responder, egress): (Arc<Counters>, Arc<Mutex<Responder>>, Arc<Egress>),
         listen: Listen,
     ) -> Self {
         let upstream = Arc::new(upstream);
@@ -640,6 +729,8 @@ impl Server {
             upstream,
             inside,
             counters,
+            egress,
+            chosen: OnceLock::new(),
             pending: Quota::new(MAX_PENDING),
             held: Quota::new(MAX_HELD),
             responder,

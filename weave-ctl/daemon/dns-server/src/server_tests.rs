@@ -56,6 +56,7 @@ fn config(listen: SocketAddrV4) -> Config {
         fallback_timeout: TIMEOUT,
         resolv_conf: None,
         upstream_port: 53,
+        awaits_policy: false,
     }
 }
 

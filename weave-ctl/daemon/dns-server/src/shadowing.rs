@@ -34,7 +34,7 @@ struct Known {
 /// Outside names that the clients of one server may have meant.
 #[derive(Default)]
 pub(crate) struct OutsideNames {
-    /// Source of this host's search list.
+    /// Source of this host's search list; `None` if nothing is checked.
     host: Option<Arc<Upstream>>,
     known: Mutex<HashMap<OutsideName, Known>>,
 }
@@ -55,7 +55,11 @@ impl OutsideNames {
         asker: Asker,
         answers: &mut Vec<Answer>,
     ) -> Vec<OutsideName> {
-        if zone.members.is_none() || wanted.is_outside() || answers.iter().all(|answer| answer.local) {
+        if self.host.is_none()
+            || zone.members.is_none()
+            || wanted.is_outside()
+            || answers.iter().all(|answer| answer.local)
+        {
             return Vec::new();
         }
         let head = wire::text(wanted.head);
@@ -88,7 +92,7 @@ impl OutsideNames {
     }
 
     /// Returns the search list of an asker. Runtimes copy the host's domains, so they stand in for unknown ones.
-    fn search_list(&self, zone: &Zone, asker: Asker) -> SearchList {
+    pub(crate) fn search_list(&self, zone: &Zone, asker: Asker) -> SearchList {
         if let Some(known) = zone.containers.search_list(asker) {
             return known.clone();
         }

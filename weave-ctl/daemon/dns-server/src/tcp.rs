@@ -15,6 +15,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
+use weave_names::containers::Asker;
 use weave_types::sockopt;
 
 use super::answer::{ResponseBuilder, Verdict, put_servfail};
@@ -95,7 +96,7 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
             until = Instant::now() + IDLE_TIMEOUT;
             let mut out = Vec::new();
             let client = shared.identify(shared.networks().client(Transport::Tcp, from, local_address));
-            let verdict = builder.answer(&request, &shared.zone.read(), &shared.outside, client, &mut out);
+            let verdict = shared.answer(&mut builder, &request, &shared.zone.read(), client, &mut out);
             shared.counters.count(verdict);
             let request = Request {
                 message: request,
@@ -106,7 +107,12 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
             match verdict {
                 Verdict::Forward => {
                     let upstream = shared.upstream(builder.bypasses_docker);
-                    waiting.push(Either::Left(resolve_upstream(shared, upstream, request)));
+                    waiting.push(Either::Left(resolve_upstream(
+                        shared,
+                        upstream,
+                        client.asker,
+                        request,
+                    )));
                 }
                 Verdict::Hold => waiting.push(Either::Right(held::answer(shared, request))),
                 Verdict::Ignore => return Ok(()),
@@ -133,7 +139,12 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
 }
 
 /// Returns the response of the cache or of an upstream server.
-pub(crate) async fn resolve_upstream(shared: &Shared, upstream: &Arc<Upstream>, request: Request) -> Vec<u8> {
+pub(crate) async fn resolve_upstream(
+    shared: &Shared,
+    upstream: &Arc<Upstream>,
+    asker: Asker,
+    request: Request,
+) -> Vec<u8> {
     let Request {
         message: request,
         from,
@@ -168,6 +179,8 @@ pub(crate) async fn resolve_upstream(shared: &Shared, upstream: &Arc<Upstream>, 
             }
         },
     }
+    let client = shared.zone.read().containers.address_of(asker);
+    shared.egress.record(client, &request, &out);
     out
 }
 

@@ -2,7 +2,7 @@
 //! servers.
 
 use std::io::{self, PipeReader};
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,6 +43,8 @@ pub(crate) struct ForwardedQuery {
     request: Box<[u8]>,
     slot: Slot,
     bypasses_docker: bool,
+    /// An address of the container that asks.
+    container: Option<IpAddr>,
 }
 
 /// Binds the UDP socket. On 0.0.0.0, each response leaves from the address that received its query.
@@ -166,7 +168,7 @@ impl Responder {
             };
             let own = from.server.unwrap_or(address);
             let client = shared.identify(clients.client(Transport::Udp, *from.client.ip(), Some(own)));
-            let verdict = builder.answer(request, &zone, &shared.outside, client, out);
+            let verdict = shared.answer(builder, request, &zone, client, out);
             shared.counters.count(verdict);
             if verdict == Verdict::Refused && !may_refuse(refusals) {
                 out.clear();
@@ -186,9 +188,11 @@ impl Responder {
             }
             if verdict == Verdict::Forward && put_key(request, Transport::Udp, key) {
                 let bypasses_docker = builder.bypasses_docker;
+                let container = zone.containers.address_of(client.asker);
                 match shared.upstream(bypasses_docker).cached(key) {
                     Some((answer, age)) => {
                         put_answer(&answer, request, age, out);
+                        shared.egress.record(container, request, out);
                         shared.counters.count(Verdict::Cached);
                     }
                     None => {
@@ -199,6 +203,7 @@ impl Responder {
                             request: request.into(),
                             slot,
                             bypasses_docker,
+                            container,
                         });
                         let is_queued = match job {
                             Some(job) => jobs.try_send(Job::Forward(job)).is_ok(),
@@ -248,6 +253,7 @@ impl Job {
                     &mut out,
                 )
                 .await;
+                shared.egress.record(query.container, &query.request, &out);
                 (query.endpoints, out)
             }
         }

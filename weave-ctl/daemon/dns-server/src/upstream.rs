@@ -49,6 +49,8 @@ pub(crate) enum ServerSource {
     File(Option<PathBuf>, u16),
     /// Docker's server in the container to which this socket belongs.
     Docker(Arc<UdpSocket>),
+    /// These servers.
+    Fixed(Vec<SocketAddr>),
 }
 
 /// Response from an upstream server; `None` if none has answered.
@@ -58,7 +60,7 @@ pub(crate) type Reply = Option<Arc<[u8]>>;
 pub(crate) struct Upstream {
     resolv: Mutex<ResolvConf>,
     timeout: Duration,
-    /// `None` for Docker's server: its records have a TTL of ten minutes, but change earlier.
+    /// `None` for the servers of one container. Docker's records have a TTL of ten minutes, but change earlier.
     cache: Option<Mutex<Cache>>,
     sockets: SocketPool,
     started: Instant,
@@ -76,7 +78,11 @@ impl Upstream {
         let cache = matches!(source, ServerSource::File(..)).then(Mutex::default);
         let (resolv, sockets) = match source {
             ServerSource::File(path, port) => (ResolvConf::new(path, port), SocketPool::default()),
-            ServerSource::Docker(at) => (ResolvConf::fixed(DOCKER_DNS.into()), SocketPool::in_container(at)),
+            ServerSource::Fixed(servers) => (ResolvConf::fixed(servers), SocketPool::default()),
+            ServerSource::Docker(at) => (
+                ResolvConf::fixed(vec![DOCKER_DNS.into()]),
+                SocketPool::in_container(at),
+            ),
         };
         Self {
             resolv: Mutex::new(resolv),

@@ -188,6 +188,7 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
         warn_on_error(xfrm.clear());
     }
     warn_on_error(weave_linux::xfrm::device::remove(nl).await);
+    warn_on_error(weave_linux::container_guard::remove_all(nl).await);
     for link in nl.links().await? {
         let remove = || {
             attach::remove_filter(&link.name);
@@ -198,6 +199,7 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
             remove();
         } else {
             warn_on_error(nl.remove_filters(&link, remove).await);
+            warn_on_error(weave_linux::secondary::release(nl, &link).await);
         }
     }
     warn_on_error(weave_linux::barrier::remove(nl, bridge).await);

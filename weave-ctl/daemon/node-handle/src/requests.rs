@@ -477,6 +477,15 @@ impl NodeHandle {
             .await
     }
 
+    /// Waits until this host enforces the rules of the container behind a port on its secondary ports. Returns warnings.
+    ///
+    /// # Errors
+    /// If they cannot be enforced, or the daemon is stopping.
+    pub async fn admit_secondary_ports(&self, ifindex: u32) -> Result<Vec<String>, RequestError> {
+        self.ask(Request::Policy(PolicyRequest::AdmitSecondary(ifindex)))
+            .await
+    }
+
     /// Withdraws the labels of this host's containers, because it leaves the cluster. Returns warnings.
     ///
     /// # Errors

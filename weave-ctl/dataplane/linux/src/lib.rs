@@ -14,6 +14,7 @@ mod classic_bpf;
 pub mod connections;
 pub mod container;
 mod container_file;
+pub mod container_guard;
 pub mod detach;
 pub mod driver;
 pub(crate) mod error;
@@ -47,6 +48,7 @@ pub mod redirect;
 pub mod resolv_conf;
 pub mod restore_guard;
 pub mod routes;
+pub mod secondary;
 pub mod service;
 pub mod steering;
 #[cfg(test)]

@@ -301,6 +301,19 @@ impl Netlink {
         Ok(links(self.dump("list network devices", request).await?).collect())
     }
 
+    /// Returns all devices in the namespace `nsid`; none if that no longer exists.
+    pub(crate) async fn links_in(&self, nsid: i32) -> Result<Vec<Link>, NetError> {
+        let mut message = LinkMessage::default();
+        message.attributes.push(LinkAttribute::IfNetnsId(nsid));
+        match self
+            .dump("list the devices of a container", Message::GetLink(message))
+            .await
+        {
+            Err(error) if error.errno() == Some(libc::EINVAL) => Ok(Vec::new()),
+            answers => Ok(links(answers?).collect()),
+        }
+    }
+
     /// Returns the ports of the bridge with this index.
     ///
     /// # Errors

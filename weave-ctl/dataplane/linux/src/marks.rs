@@ -13,6 +13,8 @@ pub enum Mark {
     Encrypted,
     /// On a port: its container has labels.
     Labelled,
+    /// On the host end of another program's interface: it is a [secondary port](crate::secondary).
+    Secondary,
 }
 
 impl Mark {
@@ -20,13 +22,14 @@ impl Mark {
     fn name(self, ifindex: u32) -> Prop {
         Prop::AltIfName(match self {
             Self::Encrypted => format!("weave-encrypted-{ifindex:x}"),
+            Self::Secondary => format!("weave-secondary-{ifindex:x}"),
             Self::Labelled => format!("weave-labelled-{ifindex:x}"),
         })
     }
 
     /// Returns the marks among the alternative names of a device.
     pub(crate) fn all_in(names: &[Prop], ifindex: u32) -> Vec<Self> {
-        let all = [Self::Encrypted, Self::Labelled].into_iter();
+        let all = [Self::Encrypted, Self::Labelled, Self::Secondary].into_iter();
         all.filter(|mark| names.contains(&mark.name(ifindex))).collect()
     }
 

@@ -29,3 +29,59 @@ pub(crate) fn text(kind: u16, value: &str) -> Vec<u8> {
 pub(crate) fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
     attribute(kind | libc::NLA_F_NESTED as u16, &parts.concat())
 }
+
+/// Encodes an expression that drops the packet: the verdict 0 in register 0.
+pub(crate) fn discard() -> Vec<u8> {
+    let verdict = nested(2, &[nested(2, &[number(1, 0)])]);
+    expression("immediate", &[number(1, 0), verdict])
+}
+
+/// Constants of `nfnetlink.h` and `nf_tables.h` of the kernel.
+pub(crate) mod kernel {
+    pub(crate) const SUBSYSTEM: u16 = 10;
+    pub(crate) const BATCH_BEGIN: u16 = 16;
+    pub(crate) const BATCH_END: u16 = 17;
+    pub(crate) const NEW_TABLE: u16 = SUBSYSTEM << 8;
+    pub(crate) const DELETE_TABLE: u16 = SUBSYSTEM << 8 | 2;
+    pub(crate) const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
+    pub(crate) const NEW_RULE: u16 = SUBSYSTEM << 8 | 6;
+    pub(crate) const DELETE_RULE: u16 = SUBSYSTEM << 8 | 8;
+    /// Flag: the kernel deletes the table when the socket that created it is closed.
+    pub(crate) const TABLE_OWNER: u32 = 2;
+    pub(crate) const HOOK_OUTPUT: u32 = 3;
+    pub(crate) const NETWORK_HEADER: u32 = 1;
+    pub(crate) const TRANSPORT_HEADER: u32 = 2;
+    pub(crate) const EQUAL: u32 = 0;
+    pub(crate) const NOT_EQUAL: u32 = 1;
+    pub(crate) const DESTINATION_NAT: u32 = 1;
+    pub(crate) const IPV4: u8 = 2;
+}
+
+/// Returns a batch whose messages take effect together, or not at all.
+pub(crate) fn transaction(messages: &[Vec<u8>]) -> Vec<u8> {
+    let [begin, end] =
+        [kernel::BATCH_BEGIN, kernel::BATCH_END].map(|kind| message(kind, 0, 0, kernel::SUBSYSTEM, &[]));
+    [begin, messages.concat(), end].concat()
+}
+
+/// Encodes one expression of a rule.
+pub(crate) fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
+    nested(1, &[text(1, name), nested(2, attributes)])
+}
+
+/// Encodes an expression that loads part of a packet header into register 1.
+pub(crate) fn load(header: u32, offset: u32, length: u32) -> Vec<u8> {
+    let attributes = numbers(&[(1, 1), (2, header), (3, offset), (4, length)]);
+    expression("payload", &attributes)
+}
+
+/// Encodes attributes whose values are numbers.
+pub(crate) fn numbers(all: &[(u16, u32)]) -> Vec<Vec<u8>> {
+    all.iter().map(|(kind, value)| number(*kind, *value)).collect()
+}
+
+/// Encodes an expression that ends the rule unless the comparison with register 1 is true.
+pub(crate) fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
+    let data = nested(3, &[attribute(1, value)]);
+    expression("cmp", &[number(1, 1), number(2, operator), data])
+}

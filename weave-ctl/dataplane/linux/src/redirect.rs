@@ -10,7 +10,10 @@ use std::os::fd::{AsRawFd as _, FromRawFd as _, IntoRawFd as _, OwnedFd};
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
-use crate::nfnetlink::{attribute, message, nested, number, text};
+use crate::nfnetlink::{
+    attribute, compare, discard, expression, kernel, load, message, nested, number, numbers, text,
+    transaction,
+};
 use crate::service::{Protocol, conntrack};
 use crate::{Netns, raw_netlink};
 
@@ -28,27 +31,6 @@ const MAX_GUARDED: usize = 200;
 const CHAIN: &str = "output";
 /// Priority before the NAT rules of iptables and Docker (-100), because the first NAT rule that matches is final.
 const PRIORITY: i32 = -110;
-
-/// Constants of `nfnetlink.h` and `nf_tables.h` of the kernel.
-mod kernel {
-    pub(crate) const SUBSYSTEM: u16 = 10;
-    pub(crate) const BATCH_BEGIN: u16 = 16;
-    pub(crate) const BATCH_END: u16 = 17;
-    pub(crate) const NEW_TABLE: u16 = SUBSYSTEM << 8;
-    pub(crate) const DELETE_TABLE: u16 = SUBSYSTEM << 8 | 2;
-    pub(crate) const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
-    pub(crate) const NEW_RULE: u16 = SUBSYSTEM << 8 | 6;
-    pub(crate) const DELETE_RULE: u16 = SUBSYSTEM << 8 | 8;
-    /// Flag: the kernel deletes the table when the socket that created it is closed.
-    pub(crate) const TABLE_OWNER: u32 = 2;
-    pub(crate) const HOOK_OUTPUT: u32 = 3;
-    pub(crate) const NETWORK_HEADER: u32 = 1;
-    pub(crate) const TRANSPORT_HEADER: u32 = 2;
-    pub(crate) const EQUAL: u32 = 0;
-    pub(crate) const NOT_EQUAL: u32 = 1;
-    pub(crate) const DESTINATION_NAT: u32 = 1;
-    pub(crate) const IPV4: u8 = 2;
-}
 
 /// Active redirect. It lasts until [`Redirect::end`], or until all copies of its descriptor are closed.
 pub struct Redirect(Socket);
@@ -132,9 +114,7 @@ impl Redirect {
                     compare(kernel::EQUAL, part),
                 ]);
             }
-            // The verdict 0, "drop", in register 0.
-            let verdict = nested(2, &[nested(2, &[number(1, 0)])]);
-            expressions.push(expression("immediate", &[number(1, 0), verdict]));
+            expressions.push(discard());
             let flags = create | if position == 0 { libc::NLM_F_ACK as u16 } else { 0 };
             all.push(command(kernel::NEW_RULE, flags, &rule(GUARD, &expressions)));
         }
@@ -270,12 +250,6 @@ fn rule(table: &str, expressions: &[Vec<u8>]) -> [Vec<u8>; 3] {
     [text(1, table), text(2, CHAIN), nested(4, expressions)]
 }
 
-fn transaction(messages: &[Vec<u8>]) -> Vec<u8> {
-    let [begin, end] =
-        [kernel::BATCH_BEGIN, kernel::BATCH_END].map(|kind| message(kind, 0, 0, kernel::SUBSYSTEM, &[]));
-    [begin, messages.concat(), end].concat()
-}
-
 /// Encodes the expressions that match a destination address and port.
 fn is_for(to: SocketAddrV4) -> [Vec<u8>; 4] {
     [
@@ -284,28 +258,6 @@ fn is_for(to: SocketAddrV4) -> [Vec<u8>; 4] {
         load(kernel::TRANSPORT_HEADER, 2, 2),
         compare(kernel::EQUAL, &to.port().to_be_bytes()),
     ]
-}
-
-/// Encodes one expression of a rule.
-fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
-    nested(1, &[text(1, name), nested(2, attributes)])
-}
-
-/// Encodes an expression that loads part of a packet header into register 1.
-fn load(header: u32, offset: u32, length: u32) -> Vec<u8> {
-    let attributes = numbers(&[(1, 1), (2, header), (3, offset), (4, length)]);
-    expression("payload", &attributes)
-}
-
-/// Encodes attributes whose values are numbers.
-fn numbers(all: &[(u16, u32)]) -> Vec<Vec<u8>> {
-    all.iter().map(|(kind, value)| number(*kind, *value)).collect()
-}
-
-/// Encodes an expression that ends the rule unless the comparison with register 1 is true.
-fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
-    let data = nested(3, &[attribute(1, value)]);
-    expression("cmp", &[number(1, 1), number(2, operator), data])
 }
 
 /// Encodes an expression that loads a constant into a register.

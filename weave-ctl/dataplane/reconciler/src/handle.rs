@@ -21,7 +21,7 @@ use crate::firewall::Firewall;
 use crate::multicast::Listeners;
 use crate::policy::Kernel;
 use crate::worker::Command;
-use crate::{Config, RepairLog, TrafficRules};
+use crate::{Config, PendingInterface, RepairLog, TrafficRules};
 
 /// Time for which a report waits for each task of the host. It then leaves out that task's part.
 const REPORT_LIMIT: Duration = Duration::from_secs(10);
@@ -132,6 +132,7 @@ impl HostHandle {
     /// Fails if this host cannot isolate the port's networks, or if the daemon stops.
     pub async fn admit(&self, port: Link) -> Result<PortHold, RequestError> {
         let ifindex = port.index;
+        let primary = port.clone();
         let hold = self
             .0
             .ask(|answer| Command::Admit(Box::new(port), answer))
@@ -139,7 +140,36 @@ impl HostHandle {
         self.0.node.started().await?;
         let isolated = self.0.ask(|answer| Command::Isolate(ifindex, answer)).await?;
         isolated.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
+        self.adopt_secondary_ports(primary, Vec::new()).await?;
         Ok(hold)
+    }
+
+    /// Tells the node of the other interfaces of the container behind a port, including those that it is about to get.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses, or the daemon stops.
+    pub async fn adopt_secondary_ports(
+        &self,
+        port: Link,
+        pending: Vec<PendingInterface>,
+    ) -> Result<(), RequestError> {
+        let adopted = self
+            .0
+            .ask(|answer| Command::AdoptSecondary(Box::new(port), pending, answer))
+            .await?;
+        adopted.map_err(RequestError::internal)
+    }
+
+    /// Removes all that weave has put on a secondary port of a container that is detached.
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses, or the daemon stops.
+    pub async fn release_secondary_port(&self, port: Link) -> Result<(), RequestError> {
+        let released = self
+            .0
+            .ask(|answer| Command::ReleaseSecondary(Box::new(port), answer))
+            .await?;
+        released.map_err(RequestError::internal)
     }
 
     /// Returns the addresses of the bridge that have this use or a wider one.

@@ -4,10 +4,12 @@
 mod connections;
 mod denials;
 pub(crate) mod directory;
+mod guards;
+mod names;
 mod routed;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,8 +17,9 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::block_in_place;
 use weave_api_types::v1::policy::ConnectionVerdict;
 use weave_common::policy::{AddressIdentity, PortRules, Settings, Verdict};
+use weave_dns_server::server::Handle as Dns;
 use weave_linux::{NetError, Netlink, bridge, expose};
-use weave_node::policy::{Enforcement, PolicyInput, PolicyOutput, Snapshot};
+use weave_node::policy::{Enforcement, InheritedRules, PolicyInput, PolicyOutput, Snapshot};
 use weave_node::{Input, RequestError};
 use weave_overlay::fastdp::attach::Hook;
 use weave_overlay::fastdp::loader::HostNat;
@@ -30,6 +33,7 @@ use crate::Config;
 use crate::handle::Shared;
 use crate::overlays::one_line;
 use denials::RecentDenials;
+use guards::Guards;
 use routed::RoutedRules;
 
 /// Interval at which denied packets are read while the kernel has rules.
@@ -40,6 +44,19 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_PAUSE_FACTOR: u32 = 300;
 /// Maximum interval at which maps and filters are checked.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Interval at which resolved addresses expire.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Returns the origin of the rules that an earlier daemon has left in the kernel, if there are any.
+#[must_use]
+pub fn inherited_rules(bpf_dir: &Path) -> Option<InheritedRules> {
+    match pins::flags(bpf_dir) {
+        flags if flags & Settings::ENABLED == 0 => None,
+        flags if flags & Settings::ONLY_LABELS == 0 => Some(InheritedRules::Documents),
+        _ => Some(InheritedRules::Labels),
+    }
+}
 
 /// Options of network policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,6 +93,9 @@ struct State {
     /// Whether the BPF programs judge packets after their translation, as in Kubernetes. Otherwise nftables does that.
     after_nat: bool,
     routed: RoutedRules,
+    guards: Guards,
+    /// `None` if WeaveDNS is off.
+    dns: Option<Dns>,
     /// Loaded with the first policy.
     enforcer: Option<Enforcer>,
     compiler: Compiler,
@@ -90,8 +110,16 @@ struct State {
 }
 
 /// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
-pub(crate) async fn run(host: Arc<Shared>) {
+pub(crate) async fn run(host: Arc<Shared>, dns: Option<Dns>) {
     let kernel = &host.policy;
+    // Each query that waits has at most one opening in the queue, and WeaveDNS limits their number.
+    let (opener, mut openings) = mpsc::unbounded_channel();
+    if let Some(dns) = &dns {
+        dns.set_opener(opener);
+    }
+    kernel.state.lock().await.dns = dns;
+    let mut expiry = tokio::time::interval_at(weave_linux::ticks::origin().into(), EXPIRY_INTERVAL);
+    expiry.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     let mut firewall = host.firewall.changes();
     let mut commands = kernel.commands.1.lock().await;
     let mut is_enabled = false;
@@ -101,8 +129,8 @@ pub(crate) async fn run(host: Arc<Shared>) {
         let fault = tokio::select! {
             Some(command) = commands.recv() => {
                 match command {
-                    PolicyOutput::Adopt(world) => kernel.state.lock().await.world = Arc::from(world),
-                    PolicyOutput::Unused => drop(kernel.enforced.send_replace(Some(Arc::default()))),
+                    PolicyOutput::Adopt(world) => kernel.state.lock().await.adopt(Arc::from(world)),
+                    PolicyOutput::Unused => kernel.state.lock().await.publish(&kernel.enforced, Arc::default()),
                     // The worker applies these; the filters get them with the next snapshot.
                     PolicyOutput::Sources(_) => {}
                     PolicyOutput::Enforce(snapshot) => {
@@ -111,6 +139,16 @@ pub(crate) async fn run(host: Arc<Shared>) {
                         host.node.tell(Input::Policy(PolicyInput::Enforced(result))).await;
                     }
                 }
+                None
+            }
+            // Queries wait for the first snapshot.
+            Some(opening) = openings.recv(), if kernel.enforced.borrow().is_some() => {
+                let opened = kernel.state.lock().await.open(&host.nl, &opening).await;
+                opening.finish(opened.map_err(|error| one_line(&error)));
+                None
+            }
+            _ = expiry.tick(), if is_enabled => {
+                kernel.state.lock().await.expire_names(&host.nl).await;
                 None
             }
             Ok(()) = firewall.changed() => {
@@ -147,9 +185,13 @@ impl Kernel {
         }
     }
 
-    /// Returns whether an earlier daemon has left rules in the kernel.
-    pub async fn is_enabled(&self) -> bool {
-        pins::is_enabled(&self.state.lock().await.bpf_dir)
+    /// Returns whether the policy in force has any rule, or is not known yet.
+    #[must_use]
+    pub fn may_have_rules(&self) -> bool {
+        self.enforced
+            .borrow()
+            .as_ref()
+            .is_none_or(|world| world.has_rules())
     }
 
     /// Returns the policy in force, for traffic that the daemon relays itself.
@@ -163,13 +205,21 @@ impl Kernel {
 
     async fn enforce(&self, host: &Shared, snapshot: Snapshot) -> Enforcement {
         let world = snapshot.world;
-        self.enforced.send_replace(Some(Arc::clone(&world)));
+
         let filtered = |port| crate::ports::filtered(&host.config, port, &snapshot.sources);
         let ports = BTreeMap::from_iter(snapshot.ports.iter().map(|port| (port.ifindex, filtered(port))));
         let mut state = self.state.lock().await;
-        match state.enforce(&host.nl, &world, &ports).await {
+        state.publish(&self.enforced, Arc::clone(&world));
+        let mut enforced = state.enforce(&host.nl, &world, &ports).await;
+        // Pods get no interfaces later, and have no DNS server inside.
+        if let Ok(failed) = &mut enforced
+            && !state.after_nat
+        {
+            failed.extend(state.guards.update(&host.nl, &world, &snapshot.interfaces).await);
+        }
+        match enforced {
             Ok(failed_ports) => Enforcement {
-                is_enabled: world.policies().next().is_some(),
+                is_enabled: world.has_rules(),
                 failure: None,
                 failed_ports,
                 too_large: state.tables.too_large.iter().copied().collect(),
@@ -209,7 +259,7 @@ impl Kernel {
 async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
     let bridge = nl.link(bridge).await?;
     // IPVS translates in the host's stack, from where a packet may take any interface.
-    let has_ipvs = std::path::Path::new("/proc/self/net/ip_vs").exists();
+    let has_ipvs = Path::new("/proc/self/net/ip_vs").exists();
     let others = nl.links().await?.into_iter().filter(|link| match link.master {
         _ if bridge::is_port(&link.name) => false,
         Some(master) => master == bridge.index,
@@ -222,6 +272,25 @@ async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
 }
 
 impl State {
+    /// Takes a snapshot for the one that an earlier daemon has enforced.
+    fn adopt(&mut self, world: Arc<World>) {
+        self.restrict_queries(&world);
+        self.guards = Guards::adopt(&world);
+        self.world = world;
+    }
+
+    /// Applies a snapshot to what the daemon itself does for containers: relaying, and answering queries.
+    fn publish(&self, enforced: &Enforced, world: Arc<World>) {
+        self.restrict_queries(&world);
+        enforced.send_replace(Some(world));
+    }
+
+    fn restrict_queries(&self, world: &World) {
+        if let Some(dns) = &self.dns {
+            block_in_place(|| dns.set_restricted(world.restricted_clients()));
+        }
+    }
+
     /// Logs denials. Returns whether another program has changed maps or filters, which the next snapshot restores.
     async fn maintain(&mut self, nl: &Netlink) -> bool {
         let start = Instant::now();
@@ -294,7 +363,10 @@ impl State {
             let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
             let host = self.after_nat.then_some(nl.ns());
             connections::track_accepted(&untracked, host, &mut enforcer).await;
-            let is_new = self.tables != tables;
+            // A change of names alone does not show in the tables.
+            let is_new = self.tables != tables || world.has_other_names_than(&self.world);
+            let flags = if is_new { None } else { flags };
+            block_in_place(|| self.recall_names(&mut enforcer, world, &tables))?;
             let failed =
                 block_in_place(|| self.write(&mut enforcer, world, (tables, flags), (ports, &exits)))?;
             // Further connections may have been accepted meanwhile.
@@ -349,7 +421,7 @@ impl State {
         Ok(true)
     }
 
-    /// Writes compiled rules to the kernel, which has the flags `written`. Returns the ports that did not get their filters.
+    /// Writes compiled rules to the kernel, unless it has them with the flags `written`. Returns the ports that did not get their filters.
     fn write(
         &mut self,
         enforcer: &mut Enforcer,
@@ -359,21 +431,26 @@ impl State {
     ) -> anyhow::Result<BTreeMap<u32, String>> {
         let mut flags = 0;
         let mut failed = BTreeMap::new();
-        if world.policies().next().is_none() {
+        if !world.has_rules() {
             let ports = ports.values().map(|port| &port.name);
             enforcer.disable(ports.chain(exits.iter().map(|exit| &exit.2)))?;
         } else {
             let flag = |is_set, flag| if is_set { flag } else { 0 };
             flags = Settings::ENABLED
-                | flag(world.enforced_on(None).is_some(), Settings::CLOSE_UNKNOWN)
+                | flag(world.policies().next().is_none(), Settings::ONLY_LABELS)
+                | flag(
+                    world.ports.values().any(|port| port.secondary.is_some()),
+                    Settings::SECONDARY_PORTS,
+                )
+                | flag(world.closes_unknown(), Settings::CLOSE_UNKNOWN)
                 | flag(self.allow_multicast, Settings::ALLOW_MULTICAST)
                 | flag(self.after_nat, Settings::AFTER_NAT);
             if self.after_nat {
                 enforcer.set_exits(exits)?;
             }
             failed = enforcer.set_ports(ports)?;
-            if written != Some(flags) || self.tables != tables {
-                enforcer.set_rules(&tables, flags)?;
+            if written != Some(flags) {
+                enforcer.set_rules(world, &tables, flags)?;
             }
         }
         self.tables = tables;

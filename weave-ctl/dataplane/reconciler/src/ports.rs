@@ -52,7 +52,7 @@ pub(crate) struct Ports {
     closed: BTreeSet<u32>,
 }
 
-fn info(link: &Link) -> PortInfo {
+pub(crate) fn info(link: &Link) -> PortInfo {
     let sender = link.identity().map(|Identity { mac, addrs, sources }| Sender {
         mac,
         addresses: addrs,

@@ -286,7 +286,7 @@ impl Prepared {
         let watcher = Watcher::open(host.nl.ns()).await?;
         let parts = (self.overlays, self.esp, self.paths.mtu.bytes());
         let ports = Ports::new(Box::new(on_deleted));
-        let mut worker = Worker::new(Arc::clone(host), parts, ports, dns, started);
+        let mut worker = Worker::new(Arc::clone(host), parts, ports, dns.clone(), started);
         worker.start().await;
         let mut others = JoinSet::new();
         others.spawn(crate::firewall::follow(Arc::clone(host)));
@@ -294,7 +294,7 @@ impl Prepared {
         others.spawn(crate::isolation::follow(Arc::clone(host)));
         others.spawn(crate::exposure::follow_networks(Arc::clone(host)));
         others.spawn(crate::multicast::follow(Arc::clone(host)));
-        others.spawn(crate::policy::run(Arc::clone(host)));
+        others.spawn(crate::policy::run(Arc::clone(host), dns));
         let directory = host.config.policy.dir.clone();
         others.spawn(crate::policy::directory::watch(directory, host.node.clone()));
         if host.config.ipv6.is_some() && host.config.traffic.dns.is_some() {

@@ -1,6 +1,6 @@
 //! The task that owns the kernel's side of the data path. It waits for netlink and BPF, but for no other program.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -15,12 +15,13 @@ use weave_linux::watch::{Change, Watcher};
 use weave_linux::{NetError, bandwidth, underlay};
 use weave_mesh::core::Input as MeshInput;
 use weave_mesh::targets::Families;
-use weave_node::policy::PolicyOutput;
+use weave_node::policy::{PolicyInput, PolicyOutput};
 use weave_node::{AddressUse, Input, NodeReport};
 use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::fastdp::esp::GRACE;
 use weave_paths::{KernelCommand, NewPath, PathInput, Protection, SessionId};
+use weave_policy::world::Exemption;
 use weave_types::Now;
 use weave_types::next_multiple;
 
@@ -34,6 +35,7 @@ use crate::overlays::Overlays;
 use crate::ports::Ports;
 use crate::repairs::REPAIR_LIMIT;
 use crate::routes::Routes;
+use crate::secondary::{PendingInterface, SecondaryPorts};
 use crate::tunnels::table::Owner;
 use crate::{PortHold, Repairs};
 
@@ -55,12 +57,21 @@ const FIRST_SWEEP: Duration = Duration::from_secs(660);
 /// Interval at which all underlay routes are looked up, even without a notification.
 const RESOLVE: Duration = Duration::from_secs(60);
 
+/// Device to which kube-proxy in IPVS mode gives the addresses of Services.
+const IPVS_DEVICE: &str = "kube-ipvs0";
+
 /// Work for the worker.
 pub(crate) enum Command {
     Kernel(Box<KernelCommand>),
     Tables(NewTables),
     Policy(PolicyOutput),
     Admit(Box<Link>, oneshot::Sender<PortHold>),
+    AdoptSecondary(
+        Box<Link>,
+        Vec<PendingInterface>,
+        oneshot::Sender<Result<(), NetError>>,
+    ),
+    ReleaseSecondary(Box<Link>, oneshot::Sender<Result<(), NetError>>),
     /// Applies the node's table of networks, which is complete.
     Networks,
     /// As [`Self::Networks`], and answers whether the port with this interface index is isolated.
@@ -91,11 +102,14 @@ pub(crate) struct Worker {
     overlays: Overlays,
     devices: Devices,
     ports: Ports,
+    secondary: SecondaryPorts,
     routes: Routes,
     esp: Esp,
     dns: Option<weave_dns_server::server::Handle>,
     /// Addresses of this host, as last seen.
     addresses: BTreeSet<IpAddr>,
+    /// Those among them that belong to [`IPVS_DEVICE`].
+    virtual_servers: Vec<IpAddr>,
     failures: Failures,
     drops: DropHistory,
     due: Deadlines,
@@ -119,6 +133,8 @@ impl Worker {
             overlays,
             devices: Devices::new(mtu),
             ports,
+            secondary: SecondaryPorts::default(),
+            virtual_servers: Vec::new(),
             routes: Routes::default(),
             esp,
             dns,
@@ -220,6 +236,16 @@ impl Worker {
             }
             Command::Admit(port, answer) => {
                 drop(answer.send(self.ports.admit(host, &mut self.overlays, &port).await))
+            }
+            Command::AdoptSecondary(port, pending, answer) => drop(
+                answer.send(
+                    self.secondary
+                        .admit(host, &mut self.overlays, &port, pending)
+                        .await,
+                ),
+            ),
+            Command::ReleaseSecondary(port, answer) => {
+                drop(answer.send(self.secondary.release(host, &port).await))
             }
             Command::Networks => {
                 let refreshed = self.ports.isolation.refresh(host, &mut self.overlays);
@@ -341,6 +367,13 @@ impl Worker {
     }
 
     async fn on_change(&mut self, change: Change) {
+        if let Change::Link(link) = &change {
+            let adopted = self
+                .secondary
+                .on_change(&self.host, &mut self.overlays, link)
+                .await;
+            self.record_failure(adopted.map_err(Into::into));
+        }
         let host = &self.host;
         let overlays = &mut self.overlays;
         let mut is_broken = true;
@@ -351,6 +384,7 @@ impl Worker {
         match change {
             Change::LinkDeleted(link) => {
                 let Link { index, name, .. } = *link;
+                self.secondary.on_deleted(host, index).await;
                 is_broken = self.ports.on_deleted(host, overlays, index, &name).await
                     || self.devices.is_ours(host, overlays, index, &name);
             }
@@ -418,11 +452,39 @@ impl Worker {
         };
         node.tell(Input::Mesh(MeshInput::Families(families))).await;
         node.tell(Input::Path(PathInput::Addresses(sources))).await;
+        let ipvs = links
+            .iter()
+            .find(|link| config.policy.kubernetes && link.name == IPVS_DEVICE);
+        let of_services = all
+            .iter()
+            .filter(|(index, _)| ipvs.is_some_and(|link| link.index == *index));
+        self.virtual_servers = of_services.map(|(_, ip)| *ip).collect();
         let earlier = std::mem::replace(&mut self.addresses, all.into_iter().map(|(_, ip)| ip).collect());
         if !self.addresses.is_subset(&earlier) {
             node.tell(Input::Mesh(MeshInput::NetworkChanged)).await;
         }
         node.tell(Input::HostAddresses(self.addresses.clone())).await;
+        self.tell_exemptions().await;
+    }
+
+    /// Tells the node which destinations on this host need no egress rule.
+    async fn tell_exemptions(&self) {
+        let mut exemptions = BTreeMap::from_iter(
+            self.virtual_servers
+                .iter()
+                .map(|ip| (*ip, Exemption::VirtualServer)),
+        );
+        for address in &self.addresses {
+            if let (IpAddr::V4(ip), Some(dns)) = (address, &self.dns)
+                && dns.serves_containers_at(*ip)
+            {
+                exemptions.insert(*address, Exemption::Dns);
+            }
+        }
+        self.host
+            .node
+            .tell(Input::Policy(PolicyInput::Exemptions(exemptions)))
+            .await;
     }
 
     fn next_deadline(&self) -> Now {
@@ -525,6 +587,10 @@ impl Worker {
         self.record_failure(limited);
         self.host.exposure.repair_addresses(&mut repairs).await;
         self.host.repairs.record(&repairs);
+        // Another DNS server can take port 53 without a notification.
+        if self.dns.is_some() && self.host.policy.may_have_rules() {
+            self.tell_exemptions().await;
+        }
     }
 
     async fn repair_devices(&mut self, now: Now, repairs: &mut Repairs) -> Result<(), NetError> {
@@ -548,12 +614,16 @@ impl Worker {
         if !repairs.is_empty() {
             links = host.nl.links().await?;
         }
+        // The node takes the first scan of the ports for complete knowledge.
+        let adopted = self.secondary.scan(host, overlays, now, &links).await;
         self.ports.scan(host, overlays, bridge.index, &links).await;
         overlays.repair_programs(&host.nl, &links, repairs).await;
         for port in bandwidth::reconcile(&host.nl, &links).await? {
             let fault = format!("{port} had lost its bandwidth limit");
             repairs.add("container", fault, Ok::<_, NetError>(()));
         }
-        chosen.and(overlays.limit_gso(&host.nl, &links).await)
+        chosen
+            .and(adopted)
+            .and(overlays.limit_gso(&host.nl, &links).await)
     }
 }

@@ -15,7 +15,7 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
     let router = &report.router;
     let names = dns_names(report);
     let mut containers = BTreeMap::<End, Vec<IpAddr>>::new();
-    for port in world.ports.values() {
+    for port in world.ports.values().filter(|port| port.secondary.is_none()) {
         let unnamed = || Some(End::named(Kind::Container, port.addresses.first()?));
         if let Some(end) = port.workload.as_deref().map(End::of).or_else(unnamed) {
             containers.entry(end).or_default().extend(&port.addresses);

@@ -104,6 +104,7 @@ impl DockerContainer {
             .and_then(|path| resolv_conf::read(path.as_ref()).ok());
         containers::Container {
             id: self.id.clone(),
+            nameservers: self.dns.iter().flat_map(|text| text.parse()).collect(),
             search: resolver.as_deref().map(SearchList::parse),
             scope: described.scope(),
             attached: Vec::new(),

@@ -117,6 +117,7 @@ impl Endpoints {
                 tokio::spawn(slot.collect(Some(record)));
             }
         }
+        self.0.release_secondary_ports(&links).await?;
         if has_repaired {
             tokio::time::sleep(PAUSE).await;
         }

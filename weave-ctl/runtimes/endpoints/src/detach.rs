@@ -44,6 +44,13 @@ impl Slot {
         };
         // A record that cannot be saved now is saved later, but an address stays allocated.
         let (_, released) = tokio::join!(self.store(after), self.release(Some(&before), gone));
+        // Runtimes detach containers that have ended. If this fails, the periodic check tries again.
+        if before.runtime != Runtime::Cni
+            && before.container.may_run()
+            && let Ok(links) = self.state.nl.links().await
+        {
+            let _ = self.state.release_secondary_ports(&links).await;
+        }
         released.map(|()| note.into_iter().collect())
     }
 

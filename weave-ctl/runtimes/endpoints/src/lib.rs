@@ -36,6 +36,7 @@ mod namespace;
 mod networks;
 mod past;
 mod record;
+mod secondary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -54,6 +55,7 @@ use weave_linux::detach::Deleter;
 use weave_linux::link::Link;
 use weave_linux::{NetError, Netlink, ipv6};
 use weave_node::RequestError;
+pub use weave_reconciler::PendingInterface;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::usable;

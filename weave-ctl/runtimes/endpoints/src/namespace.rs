@@ -68,7 +68,7 @@ impl Namespace {
         true
     }
 
-    fn at_path(&self) -> Option<Netns> {
+    pub(crate) fn at_path(&self) -> Option<Netns> {
         let is_same = |ns: &Netns| ns.id().ino == self.inode;
         let below = |root: &str| Netns::open_below(root.as_ref(), &self.path).ok().filter(is_same);
         let own = Netns::open(Path::new(&self.path)).ok().filter(is_same);

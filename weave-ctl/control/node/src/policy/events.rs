@@ -8,14 +8,18 @@ use weave_api_types::v1::policy::OverriddenFile;
 use weave_policy::document::{Document, DocumentId};
 use weave_policy::kubernetes::Update;
 use weave_policy::records::{Endpoint, Records};
-use weave_policy::world::World;
+use weave_policy::world::{Exemption, World};
 
-use super::{FreeSources, PortInfo};
+use super::{FreeSources, Interfaces, OtherInterfaces, PortInfo};
 use crate::Time;
 
 /// Event for network policy.
 pub enum PolicyInput {
     Ports(PortChange),
+    /// The interfaces that containers have besides those of weave have changed.
+    OtherInterfaces(OtherInterfaces),
+    /// The addresses of this host at which something needs no egress rule have changed.
+    Exemptions(BTreeMap<IpAddr, Exemption>),
     /// The policy directory has been read, for the first time or after a change.
     Directory(Directory),
     /// The API server of Kubernetes has reported a change.
@@ -92,7 +96,10 @@ pub enum PolicyOutput {
 #[derive(Debug)]
 pub struct Snapshot {
     pub world: Arc<World>,
+    /// Ports of the bridge, and secondary ports.
     pub ports: Vec<PortInfo>,
+    /// See [`OtherInterfaces::containers`].
+    pub interfaces: BTreeMap<i32, Interfaces>,
     pub sources: FreeSources,
     /// Whether the kernel has no rules yet.
     pub is_first: bool,
@@ -117,6 +124,8 @@ pub enum PolicyRequest {
     /// Labels the port with this interface index. The request fails if the container must not be attached, because its
     /// rules cannot be enforced.
     Admit(u32, Labelling),
+    /// Waits until this host enforces the rules of the container behind this port on its secondary ports.
+    AdmitSecondary(u32),
     /// Prepares addresses for the bridge, whose traffic no quarantine can hold back. The request fails unless the hosts
     /// concerned confirm that they attribute the addresses to no container.
     TakeForHost(Vec<IpAddr>),

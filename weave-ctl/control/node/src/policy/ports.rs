@@ -10,7 +10,7 @@ use weave_policy::workload::Workload;
 use weave_types::address::{Address, IpNetwork};
 use weave_types::sources::Sources;
 
-use super::{Labelling, PortChange};
+use super::{Labelling, OtherInterfaces, PortChange};
 
 /// Interface of the host through which a container is attached.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -246,6 +246,13 @@ impl Ports {
         found.map(|(ifindex, _)| *ifindex)
     }
 
+    /// Returns the interface index of the latest port with labels that leads into a network namespace.
+    pub(super) fn labelled_in(&self, netns_id: i32) -> Option<u32> {
+        let mut all = self.by_index.iter();
+        let found = all.rfind(|(_, port)| port.info.netns_id == Some(netns_id) && port.endpoint.is_some());
+        found.map(|(ifindex, _)| *ifindex)
+    }
+
     /// Returns the container that has an address.
     pub(crate) fn workload_at(&self, address: IpAddr) -> Option<&Workload> {
         let mut all = self
@@ -274,10 +281,11 @@ impl Ports {
     }
 
     /// Returns the containers to publish to other hosts, with their interface indices.
-    pub(super) fn endpoints(&self) -> impl Iterator<Item = (u32, Endpoint)> {
+    pub(super) fn endpoints(&self, others: &OtherInterfaces) -> impl Iterator<Item = (u32, Endpoint)> {
         self.iter().filter_map(|(ifindex, port)| {
             let mut endpoint = port.endpoint.clone()?;
             endpoint.addresses = port.addresses();
+            endpoint.unfiltered = others.unfiltered(&port.info);
             Some((ifindex, endpoint))
         })
     }

@@ -104,7 +104,7 @@ impl Policy {
             let former = LocalPort {
                 workload: identity.map(Arc::new),
                 addresses: vec![claim.address],
-                netns_id: None,
+                ..LocalPort::default()
             };
             let enforced = world.policies_about(&former).filter(|policy| !policy.is_audit);
             policies.extend(enforced.cloned());

@@ -1,6 +1,6 @@
 //! Network policy in the report, and in explanations.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_api_types::policy as report;
@@ -59,8 +59,12 @@ impl Policy {
                 "the API server has not listed pods and policies yet; the stored ones apply".to_owned(),
             );
         }
-        // An enforced policy may select containers whose labels are unknown.
-        if self.last.world.enforced_on(None).is_some() {
+        problems.extend(BTreeSet::from_iter(
+            self.ports
+                .iter()
+                .flat_map(|(ifindex, _)| self.problems_of(ifindex)),
+        ));
+        if self.last.world.closes_unknown() {
             problems.extend(self.ports.unlabelled().map(|(_, name, labelling)| {
                 let why = if let Labelling::Unknown(why) = labelling { why } else { "no pod has its address" };
                 format!("traffic of the container on interface {name} is denied, because its labels are unknown: {why}")
@@ -75,7 +79,7 @@ impl Policy {
             errors: self.errors + self.channel.refused,
             usage: report::PolicyUsage::default(),
         };
-        (self.is_kubernetes || report != report::Policy::default()).then_some(report)
+        (self.is_kubernetes || self.has_rules() || report != report::Policy::default()).then_some(report)
     }
 
     /// Returns the names of the containers of all hosts, by host and address.

@@ -28,6 +28,8 @@ pub(super) enum Subject {
     Changes,
     /// Port that is being attached, by its interface index.
     Port(u32),
+    /// Secondary ports of the container behind this port, which concern no other host.
+    SecondaryPorts(u32),
     /// Addresses that the bridge is about to get.
     HostAddresses(Vec<IpAddr>),
 }
@@ -45,7 +47,7 @@ pub(super) struct Waiter {
 impl Waiter {
     fn port(&self) -> Option<u32> {
         match self.subject {
-            Subject::Port(ifindex) => Some(ifindex),
+            Subject::Port(ifindex) | Subject::SecondaryPorts(ifindex) => Some(ifindex),
             Subject::Changes | Subject::HostAddresses(_) => None,
         }
     }
@@ -67,7 +69,9 @@ impl Policy {
                 Some(self.channel.deliver_unsent(hosts.collect()))
             }
             Subject::Port(_) if self.has_policies() && self.channel.has_unsent_containers() => None,
-            Subject::Port(_) | Subject::HostAddresses(_) => Some(Delivery::default()),
+            Subject::Port(_) | Subject::HostAddresses(_) | Subject::SecondaryPorts(_) => {
+                Some(Delivery::default())
+            }
         };
         self.waiters.push(Waiter {
             request,
@@ -153,6 +157,9 @@ impl Policy {
         let Some(mut warnings) = self.local_result(now, waiter)? else {
             return Ok(None);
         };
+        if let Subject::SecondaryPorts(_) = waiter.subject {
+            return Ok(Some(warnings));
+        }
         if let Subject::HostAddresses(addresses) = &waiter.subject {
             let is_late = waiter.since + CONTAINER_TIMEOUT <= now;
             let are_free = self.are_free(context, addresses, waiter.request, is_late)?;
@@ -222,7 +229,10 @@ impl Policy {
             let port = self.ports.get(ifindex);
             let enforced = world.ports.get(&ifindex);
             let workload = enforced.and_then(|port| port.workload.as_deref());
-            let failure = result.failure.as_ref().or(result.failed_ports.get(&ifindex));
+            let failed_port = world
+                .ports_beside(ifindex)
+                .find_map(|(ifindex, _)| result.failed_ports.get(&ifindex));
+            let failure = result.failure.as_ref().or(failed_port);
             let endpoint = port.and_then(|port| port.endpoint.as_ref());
             match (world.enforced_on(workload), endpoint, failure) {
                 (Some(_), Some(endpoint), _) if workload.is_none() => {
@@ -242,6 +252,7 @@ impl Policy {
                 }
                 _ => {}
             }
+            warnings.extend(self.problems_of(ifindex));
             warnings.extend(result.too_large.contains(&ifindex).then(|| TOO_LARGE.to_owned()));
             let sources = port.map(|port| port.info.sender.as_ref().map(|sender| &sender.sources));
             if result.is_enabled && matches!(sources, Some(None | Some(Sources::Any))) {

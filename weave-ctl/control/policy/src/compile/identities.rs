@@ -1,10 +1,8 @@
 //! Division of all addresses into identities: groups that the rules of this host do not tell apart.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
 
 use weave_common::policy::AddressIdentity;
-use weave_mesh::reconcile::mix;
 
 use super::numbering::Numbering;
 use crate::Direction;
@@ -13,7 +11,7 @@ use crate::document::Peer;
 use crate::rules::{PlacedRule, RuleSet};
 use crate::selector::Match;
 use crate::workload::{Inherited, Labels, Workload};
-use crate::world::{Remote, World};
+use crate::world::{Exemption, Remote, World};
 
 /// Properties that all addresses of an identity share.
 #[derive(PartialEq, Eq, Hash)]
@@ -26,6 +24,7 @@ pub(super) struct IdentityProperties {
     workload: Option<Workload>,
     node: Option<Labels>,
     is_host: bool,
+    exemption: Option<Exemption>,
 }
 
 /// Everything by which the rules of this host tell addresses apart.
@@ -48,7 +47,7 @@ impl Criteria {
                 Peer::Addresses { block, except } => blocks.extend(except.iter().chain([block])),
                 Peer::Pods(pods) => keys.extend(&pods.labels.0),
                 Peer::Nodes(labels) => keys.extend(&labels.0),
-                Peer::Unsupported => {}
+                Peer::Domain(_) | Peer::Unsupported => {}
             }
         }
         blocks.retain(|block| !self.blocks.contains(block));
@@ -85,6 +84,7 @@ impl Criteria {
             aliases: Vec::from_iter(remote.aliases.iter().map(|alias| enclosing((*alias).into()))),
             workload: remote.workload.map(|workload| Workload {
                 name: String::new(),
+                egress: None,
                 namespace: workload.namespace.clone(),
                 labels: relevant(&workload.labels),
                 ports: workload.ports.clone(),
@@ -97,6 +97,7 @@ impl Criteria {
             }),
             node: remote.node.map(relevant),
             is_host: remote.is_host,
+            exemption: remote.exemption,
         }
     }
 }
@@ -132,8 +133,9 @@ impl<'a> Identities<'a> {
             let identity = add(remote, 0);
             known.extend(remote.workload.map(|_| identity));
         }
-        for address in world.holders.keys().chain(world.nodes.keys()).chain(&world.host) {
-            known.insert(add(world.remote(*address), owner(world, *address)));
+        let containers = world.holders.keys().chain(world.secondary.keys());
+        for address in containers.chain(world.nodes.keys()).chain(&world.host) {
+            known.insert(add(world.remote(*address), world.owner(*address)));
         }
         Self {
             world,
@@ -181,14 +183,5 @@ impl<'a> Identities<'a> {
                 _ => self.known.iter().copied().filter(matches).collect(),
             }
         })
-    }
-}
-
-/// Returns [`AddressIdentity::owner`] of an address.
-pub(super) fn owner(world: &World, address: IpAddr) -> u32 {
-    match world.holders.get(&address) {
-        Some(holder) => (mix(holder.instance) as u32).max(AddressIdentity::HOST + 1),
-        None if world.host.contains(&address) => AddressIdentity::HOST,
-        None => 0,
     }
 }

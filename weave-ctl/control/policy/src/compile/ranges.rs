@@ -28,6 +28,13 @@ impl Decisions {
                 borders.entry(border).or_default().push((position, serial));
             }
         }
+        for border in remote
+            .exempt_ports()
+            .iter()
+            .flat_map(|ports| [ports.start, ports.end])
+        {
+            borders.entry(border).or_default();
+        }
         let mut inside = BTreeSet::new();
         let mut decisions = BTreeMap::new();
         for (port, crossed) in borders.range(ALL_PORTS) {
@@ -36,7 +43,7 @@ impl Decisions {
                     inside.insert(*range);
                 }
             }
-            let decision = set.first_match(inside.iter().map(|(position, _)| *position), remote);
+            let decision = set.first_match(inside.iter().map(|(position, _)| *position), remote, *port);
             if decisions.values().next_back() != Some(&decision) {
                 decisions.insert(*port, decision);
             }

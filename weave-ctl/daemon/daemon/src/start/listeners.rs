@@ -210,6 +210,7 @@ pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::R
         fallback_timeout: dns.fallback_timeout,
         resolv_conf: dns.resolv_conf.clone(),
         upstream_port: PORT,
+        awaits_policy: weave_reconciler::policy::inherited_rules(&options.paths.bpf_dir).is_some(),
     };
     // Queries may arrive before the node runs.
     node.zone().write().gaps = weave_names::gaps::Gaps::Everything;

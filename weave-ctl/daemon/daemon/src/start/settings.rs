@@ -43,13 +43,12 @@ pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) 
     }
 }
 
-/// Returns the settings of the node. `has_rules`: an earlier daemon has left rules of network policy in the kernel.
+/// Returns the settings of the node.
 pub(super) fn node(
     options: &LaunchOptions,
     initial: &InitialPeers,
     (passwords, host_key): (Option<Passwords>, HostKey),
     paths: &weave_paths::Config,
-    has_rules: bool,
 ) -> weave_node::Config {
     // Host names go only into tokens.
     let advertised = ParsedPeers::new(&options.config.advertise_address, options.config.port).known;
@@ -73,7 +72,7 @@ pub(super) fn node(
         domain: options.dns.as_ref().map(|dns| dns.domain.clone()),
         policy: weave_node::policy::Config {
             is_kubernetes: options.policy.kubernetes,
-            is_enabled: has_rules,
+            inherited: weave_reconciler::policy::inherited_rules(&options.paths.bpf_dir),
             ipv6: options.ipv6(),
         },
         paths: paths.clone(),

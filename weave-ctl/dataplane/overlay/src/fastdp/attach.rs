@@ -53,6 +53,10 @@ pub enum Hook {
     Netkit,
     /// Port of a container: frames from the bridge. Always a clsact filter, which is quick to attach.
     ToPort,
+    /// Secondary port of a container, for counting: frames into the container. Always a clsact filter.
+    CountIn,
+    /// The same for frames out of the container.
+    CountOut,
     /// Underlay interface.
     Underlay,
     /// Underlay interface that carries ESP: packets that leave.
@@ -97,6 +101,8 @@ impl Hook {
             Self::Port => "weave_port",
             Self::Netkit => "weave_netkit",
             Self::ToPort => "weave_to_port",
+            Self::CountIn => "weave_count_in",
+            Self::CountOut => "weave_count_out",
             Self::Underlay => "weave_underlay",
             Self::Guard => "weave_guard",
             Self::Esp => "weave_esp",
@@ -115,9 +121,13 @@ impl Hook {
     #[must_use]
     pub fn direction(self) -> TcDirection {
         match self {
-            Self::ToPort | Self::Guard | Self::VxlanOut | Self::SleeveOut | Self::PodIn | Self::Exit => {
-                TcDirection::Egress
-            }
+            Self::ToPort
+            | Self::CountIn
+            | Self::Guard
+            | Self::VxlanOut
+            | Self::SleeveOut
+            | Self::PodIn
+            | Self::Exit => TcDirection::Egress,
             _ => TcDirection::Ingress,
         }
     }

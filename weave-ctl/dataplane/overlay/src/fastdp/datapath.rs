@@ -218,6 +218,17 @@ impl Datapath {
         Ok(())
     }
 
+    /// Attaches the programs that count flows to a secondary port. [`attach::remove_filter`] removes them.
+    ///
+    /// # Errors
+    /// Same as [`Self::add_port`].
+    pub fn count_flows(&mut self, name: &str) -> Result<(), DatapathError> {
+        for hook in [Hook::CountIn, Hook::CountOut] {
+            attach::attach_filter(self.program(hook)?, hook, name)?;
+        }
+        Ok(())
+    }
+
     /// As [`Self::add_port`], but makes sure that the frames of both directions are checked.
     ///
     /// # Errors

@@ -1,7 +1,8 @@
 //! Tables in which the BPF programs track the flows of each container. The daemon sizes, counts and removes them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
+use std::net::IpAddr;
 use std::path::Path;
 
 use aya::maps::lpm_trie::Key;
@@ -83,6 +84,28 @@ impl Flows {
                 }
             }
         }
+    }
+
+    /// Returns the destinations of the live flows that the container behind a port has begun.
+    #[must_use]
+    pub fn destinations(&self, ifindex: u32) -> BTreeSet<IpAddr> {
+        let now = monotonic_s();
+        let mut addresses = BTreeSet::new();
+        for level in 0..FLOW_LEVELS {
+            let keys = (0..self.host.sets_in(level))
+                .map(|index| FlowSetKey::new(ifindex, Direction::Egress, level, index));
+            let sets =
+                Vec::from_iter(keys.flat_map(|key| self.sets.get(&Key::new(FlowSetKey::BITS, key), 0)));
+            if sets.is_empty() {
+                break;
+            }
+            let live = sets
+                .iter()
+                .flat_map(|set| &set.ways)
+                .filter(|state| state.expires_s >= now);
+            addresses.extend(live.map(|state| weave_common::ip_addr(state.flow.remote)));
+        }
+        addresses
     }
 
     /// Returns the number of live entries in the fullest table.

@@ -5,6 +5,7 @@
 mod banks;
 mod counters;
 mod flows;
+mod names;
 pub mod pins;
 pub mod probe;
 
@@ -20,6 +21,7 @@ use weave_common::policy::test_run::Mode;
 use weave_common::policy::{AddressIdentity, Direction, PortRules, TCP, Verdict, mac_word, mark};
 use weave_policy::block::Block;
 use weave_policy::compile::Tables;
+use weave_policy::world::World;
 
 use crate::fastdp::attach::{self, Hook};
 use crate::fastdp::loader::{self, HostNat};
@@ -27,6 +29,7 @@ use crate::fastdp::table::Table;
 use banks::Banks;
 pub use counters::Counters;
 pub use flows::Flows;
+pub use names::{Names, Use};
 use probe::TestFrame;
 
 /// Hooks of the filters, for each [`Direction`].
@@ -56,6 +59,8 @@ pub struct Enforcer {
     pub counters: Counters,
     /// Tables of tracked connections.
     pub flows: Flows,
+    /// Names that containers have resolved.
+    pub names: Names,
     senders: Table<u64, u32>,
     /// Attached filters, with the index of their interface.
     filters: BTreeSet<(u32, Hook)>,
@@ -75,6 +80,7 @@ impl Enforcer {
             sources: Table::open(bpf_dir, pins::SOURCES)?,
             counters: Counters::open(bpf_dir)?,
             flows: Flows::open(bpf_dir)?,
+            names: Names::open(bpf_dir)?,
             senders: Table::open(bpf_dir, pins::SENDERS)?,
             filters: BTreeSet::new(),
         })
@@ -85,11 +91,13 @@ impl Enforcer {
     ///
     /// # Errors
     /// If the rules do not fit into the BPF maps, or the kernel refuses an update.
-    pub fn set_rules(&mut self, tables: &Tables, flags: u32) -> anyhow::Result<()> {
+    pub fn set_rules(&mut self, world: &World, tables: &Tables, flags: u32) -> anyhow::Result<()> {
         let denying = tables.rules.iter().filter(|(_, name)| name.denies);
         self.counters.set_rules(denying.map(|(number, _)| *number))?;
         let before = self.banks.restricted();
+        let named = self.names.prepare(world, tables)?;
         self.banks.commit(tables, flags)?;
+        self.names.retain(named)?;
         for ifindex in &before - &self.banks.restricted() {
             self.flows.remove(ifindex);
         }
@@ -165,8 +173,14 @@ impl Enforcer {
         let senders = ports.iter().filter(|(ifindex, _)| **ifindex <= mark::MAX_SENDER);
         let senders = senders.filter_map(|(ifindex, port)| Some((mac_word(port.mac?), *ifindex)));
         self.senders.replace(&senders.collect())?;
-        self.filters
-            .retain(|(ifindex, hook)| !HOOKS.contains(hook) || ports.contains_key(ifindex));
+        let is_unwanted =
+            |(ifindex, hook): &(u32, Hook)| HOOKS.contains(hook) && !ports.contains_key(ifindex);
+        for (ifindex, hook) in self.filters.extract_if(.., is_unwanted) {
+            // A secondary port outlives the attachment of its container.
+            if let Ok(name) = nix::net::if_::if_indextoname(ifindex) {
+                attach::remove_filter_of(hook, &name.to_string_lossy());
+            }
+        }
         let mut failed = BTreeMap::new();
         for (ifindex, FilteredPort { name, .. }) in ports {
             let attach = |hook| self.attach(hook, *ifindex, name);
@@ -228,6 +242,7 @@ impl Enforcer {
         self.counters.set_rules(std::iter::empty())?;
         let before = self.banks.restricted();
         self.banks.clear()?;
+        self.names.clear()?;
         for ifindex in before {
             self.flows.remove(ifindex);
         }
@@ -247,6 +262,7 @@ impl Enforcer {
         let pins = loader::restore_pins(&self.ebpf, &self.bpf_dir, pins::MAPS)?;
         Ok(self.banks.reread()?
             | self.flows.was_changed()
+            | self.names.repair()?
             | (self.sources.take_repaired()? + self.senders.take_repaired()? + pins > 0))
     }
 

@@ -18,8 +18,10 @@ pub(super) const TRACKED: &str = "POLICY_TRACKED";
 pub(super) const DENIED: &str = "POLICY_DENIED";
 pub(super) const BLOCKED: &str = "POLICY_BLOCKED";
 pub(super) const EVENTS: &str = "POLICY_EVENTS";
-pub(crate) const MAPS: [&str; 10] = [
-    SETTINGS, HOST, PORTS, SENDERS, ADDRESSES, RULES, TRACKED, DENIED, BLOCKED, EVENTS,
+pub(super) const NAMED: &str = "POLICY_NAMED";
+pub(super) const NAMES: &str = "POLICY_NAMES";
+pub(crate) const MAPS: [&str; 12] = [
+    SETTINGS, HOST, PORTS, SENDERS, ADDRESSES, RULES, TRACKED, DENIED, BLOCKED, EVENTS, NAMED, NAMES,
 ];
 /// File name under which the policy programs pin their own map for source validation.
 pub(crate) const SOURCES: &str = "POLICY_SOURCES";
@@ -35,11 +37,15 @@ pub fn dir(bpf_dir: &Path) -> PathBuf {
 /// Returns whether the kernel enforces a policy now, with or without a daemon.
 #[must_use]
 pub fn is_enabled(bpf_dir: &Path) -> bool {
-    let settings = maps::open::<Array<MapData, Settings>>(bpf_dir, SETTINGS);
-    settings.is_ok_and(|map| {
-        map.get(&0, 0)
-            .is_ok_and(|settings| settings.flags & Settings::ENABLED != 0)
-    })
+    flags(bpf_dir) & Settings::ENABLED != 0
+}
+
+/// Returns the [`Settings::flags`] in the kernel; none if there are no maps.
+#[must_use]
+pub fn flags(bpf_dir: &Path) -> u32 {
+    let map = maps::open::<Array<MapData, Settings>>(bpf_dir, SETTINGS).ok();
+    map.and_then(|map| map.get(&0, 0).ok())
+        .map_or(0, |settings| settings.flags)
 }
 
 /// Error: the value of `WEAVE_POLICY_FLOWS` is out of range, or no number.

@@ -10,7 +10,7 @@ use weave_common::policy::{TCP, UDP};
 use weave_linux::connections::{self, Connection};
 use weave_linux::service::conntrack::{self, Flow};
 use weave_linux::{Netlink, Netns};
-use weave_overlay::policy::Enforcer;
+use weave_overlay::policy::{Enforcer, Names};
 use weave_policy::Direction;
 use weave_policy::rules::{Decision, RuleSet};
 use weave_policy::workload::Port;
@@ -18,7 +18,7 @@ use weave_policy::world::{LocalPort, World};
 
 /// Container of this host, whose sockets can be listed.
 pub(super) struct Container<'a> {
-    ifindex: u32,
+    pub(super) ifindex: u32,
     port: &'a LocalPort,
     ns: Netns,
 }
@@ -128,7 +128,7 @@ pub(super) async fn end_forbidden(
     for container in containers {
         container.end_forbidden(enforcer, worlds, &translations).await;
         // Answers from a Service pass as long as connection tracking has the flow, even if no socket is connected.
-        let denies = denies(worlds[1], container.ifindex);
+        let denies = denies(worlds[1], &enforcer.names, container.ifindex);
         for (&(protocol, ends), &(_, remote)) in &translations.0 {
             if protocol == UDP && container.port.addresses.contains(&ends.0.ip()) && denies(UDP, None, remote)
             {
@@ -148,9 +148,9 @@ pub(super) async fn end_forbidden(
 }
 
 impl Container<'_> {
-    /// Returns the connections between the container's weave addresses and other ends, as its port sees them. A sidecar
+    /// Returns the connections between the addresses of the port and other ends, as its port sees them. A sidecar
     /// has its sockets behind a translation.
-    async fn connections(&self) -> std::io::Result<Vec<Connection>> {
+    pub(super) async fn connections(&self) -> std::io::Result<Vec<Connection>> {
         let listed = self.ns.run(connections::list).await;
         let mut all = listed.map_err(std::io::Error::other)??;
         let translations = Translations::of(Some(&self.ns)).await;
@@ -177,14 +177,17 @@ impl Container<'_> {
         let ended = async {
             let mut all = self.connections().await?;
             block_in_place(|| {
-                let [was_denied, is_denied] = worlds.map(|world| denies(world, self.ifindex));
+                let [was_denied, is_denied] =
+                    worlds.map(|world| denies(world, &enforcer.names, self.ifindex));
                 // A connection that exists although the old rules denied it was opened from the other end.
-                all.retain(|one| {
+                all.retain(move |one| {
                     let accepted_at = one.is_accepted.then_some(one.local.port());
                     let (_, remote) = host.apply(one);
                     is_denied(one.protocol, accepted_at, remote)
                         && !was_denied(one.protocol, accepted_at, remote)
                 });
+            });
+            block_in_place(|| {
                 for one in all.iter().filter(|one| one.protocol == TCP) {
                     // If this fails, the other end notices by a timeout.
                     let _ = enforcer.permit_reset(self.ifindex, one.local, one.remote);
@@ -210,7 +213,7 @@ impl Container<'_> {
 
 /// Returns a predicate: whether the rules of a port would keep a connection from beginning. It takes the protocol,
 /// the local port if the container has accepted the connection, and the other end.
-fn denies(world: &World, ifindex: u32) -> impl Fn(u8, Option<u16>, SocketAddr) -> bool {
+fn denies(world: &World, names: &Names, ifindex: u32) -> impl Fn(u8, Option<u16>, SocketAddr) -> bool {
     let port = world.ports.get(&ifindex);
     let workload = port.and_then(|port| port.workload.as_deref());
     let sets =
@@ -220,7 +223,8 @@ fn denies(world: &World, ifindex: u32) -> impl Fn(u8, Option<u16>, SocketAddr) -
             return false;
         };
         let (rules, number) = accepted_at.map_or((egress, remote.port()), |port| (ingress, port));
-        let decision = rules.decide(remote.ip(), Port { protocol, number });
+        let names = names.leading_to(ifindex, remote.ip());
+        let decision = rules.decide_by_name(remote.ip(), &names, Port { protocol, number });
         matches!(decision, Decision::Denied(_))
     }
 }

@@ -78,7 +78,17 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     }
 
     /// Applies network policy to an endpoint that joins a sandbox, if its container can be found.
-    fn admit(&self, _docker: &str, _endpoint: &str, _sandbox: &str) -> impl Future<Output = ()> + Send {
+    fn admit(
+        &self,
+        _docker: &str,
+        _endpoint: &str,
+        _sandbox: &str,
+    ) -> impl Future<Output = Result<(), Refusal>> + Send {
+        std::future::ready(Ok(()))
+    }
+
+    /// Applies network policy to the other interfaces of an endpoint's container.
+    fn admit_others(&self, _docker: &str, _endpoint: &str) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 
@@ -188,8 +198,12 @@ impl Backend for Endpoints {
         Ok(attached.log().interface.mac.unwrap_or_default())
     }
 
-    async fn admit(&self, docker: &str, endpoint: &str, sandbox: &str) {
-        joining::admit(self, docker, endpoint, sandbox).await;
+    async fn admit(&self, docker: &str, endpoint: &str, sandbox: &str) -> Result<(), Refusal> {
+        joining::admit(self, docker, endpoint, sandbox).await
+    }
+
+    async fn admit_others(&self, docker: &str, endpoint: &str) {
+        joining::admit_others(self, docker, endpoint).await;
     }
 
     async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {

@@ -393,6 +393,7 @@ mod tests {
             fallback_timeout: Duration::from_secs(10),
             resolv_conf: None,
             upstream_port: 53,
+            awaits_policy: false,
         };
         let server = Server::start(config, SharedZone::default()).unwrap();
         let container_dns = ContainerDns::new(Some(server.handle()), true);

@@ -95,6 +95,8 @@ pub(crate) enum Refusal {
     NoAllocation,
     #[error("Not supported: creating an interface from within CreateEndpoint")]
     NoInterface,
+    #[error("weave cannot apply the label weave.egress before the container starts: {0}")]
+    Unconfined(String),
     #[error("weave allocates IPv6 addresses of the whole subnet: omit --ip-range for IPv6")]
     Ipv6Range,
     #[error("name the IPv6 subnet with --subnet: weave was launched without --ipalloc-range6")]

@@ -181,14 +181,19 @@ async fn call<B: Backend>(
             "DeleteEndpoint" => plugin.delete_endpoint(&request()?.endpoint_id).map(done).await,
             "EndpointOperInfo" => {
                 if let Ok(request) = request() {
-                    plugin.unconfined.try_confine(&request.endpoint_id).await;
+                    let endpoint = &request.endpoint_id;
+                    tokio::join!(
+                        plugin.unconfined.try_confine(endpoint),
+                        backend.admit_others(&plugin.docker, endpoint)
+                    );
                 }
                 json!({"Err": "", "Value": {}})
             }
             "Join" => {
                 let request = request()?;
                 let admitted = backend.admit(&plugin.docker, &request.endpoint_id, &request.sandbox_key);
-                tokio::join!(plugin.join(&request), admitted).0?
+                let (joined, admitted) = tokio::join!(plugin.join(&request), admitted);
+                admitted.and(joined)?
             }
             "Leave" => {
                 plugin

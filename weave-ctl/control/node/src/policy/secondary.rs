@@ -1,0 +1,126 @@
+//! Interfaces that attached containers have besides those of weave (control.md 6.9).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_policy::sandbox;
+use weave_policy::world::{LocalPort, Secondary, World};
+use weave_types::sources::Sources;
+
+use super::{Policy, PortInfo};
+
+/// Interfaces of all attached containers of this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OtherInterfaces {
+    /// Secondary ports, by interface index. [`Secondary::primary`] is set only if a runtime has told it.
+    pub ports: BTreeMap<u32, (PortInfo, Secondary)>,
+    /// Interfaces inside the containers, by [`PortInfo::netns_id`].
+    pub containers: BTreeMap<i32, Interfaces>,
+}
+
+/// Interfaces inside one container, by their indices there.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Interfaces {
+    /// Interfaces that lead to a port of this host, or nowhere.
+    pub filtered: BTreeSet<u32>,
+    /// Names of the interfaces that lead out without a port on this host, such as macvlan.
+    pub unfiltered: BTreeMap<u32, String>,
+}
+
+impl OtherInterfaces {
+    /// Returns the names of the unfiltered interfaces of the container behind a port.
+    pub(super) fn unfiltered(&self, port: &PortInfo) -> Vec<String> {
+        let interfaces = port.netns_id.and_then(|id| self.containers.get(&id));
+        interfaces
+            .into_iter()
+            .flat_map(|all| all.unfiltered.values().cloned())
+            .collect()
+    }
+}
+
+impl Policy {
+    /// Returns the port of the weave bridge whose labels a secondary port has.
+    fn primary_of(&self, info: &PortInfo, secondary: &Secondary) -> Option<u32> {
+        let told = secondary
+            .primary
+            .filter(|ifindex| self.ports.get(*ifindex).is_some());
+        told.or_else(|| self.ports.labelled_in(info.netns_id?))
+    }
+
+    /// Adds the secondary ports to a snapshot that has all other ports.
+    pub(super) fn add_secondary_ports(&self, world: &mut World) {
+        for (ifindex, (info, secondary)) in &self.others.ports {
+            let primary = self.primary_of(info, secondary);
+            let endpoint = primary.and_then(|primary| self.ports.get(primary)?.endpoint.as_ref());
+            let holder = endpoint.and_then(|endpoint| self.cluster.holder(endpoint));
+            let addresses = info
+                .sender
+                .as_ref()
+                .map(|sender| sender.addresses.clone())
+                .unwrap_or_default();
+            // WeaveDNS knows a sandbox by its addresses, so its port is closed until they are known.
+            let holder = holder.filter(|holder| holder.workload.egress.is_none() || !addresses.is_empty());
+            if let Some(holder) = &holder {
+                let own = addresses.iter().filter(|address| !world.host.contains(address));
+                world
+                    .secondary
+                    .extend(own.map(|address| (*address, holder.clone())));
+            }
+            let port = LocalPort {
+                workload: holder.map(|holder| holder.workload),
+                addresses,
+                netns_id: info.netns_id,
+                secondary: Some(Secondary {
+                    primary,
+                    ..secondary.clone()
+                }),
+            };
+            world.ports.insert(*ifindex, port);
+        }
+    }
+
+    /// Returns all ports that need the filters of network policy.
+    pub(super) fn filtered_ports(&self) -> Vec<PortInfo> {
+        let mut all = Vec::from_iter(self.ports.iter().map(|(_, port)| port.info.clone()));
+        for (info, secondary) in self.others.ports.values() {
+            let primary = self
+                .primary_of(info, secondary)
+                .and_then(|ifindex| self.ports.get(ifindex));
+            let sender = primary.and_then(|port| port.info.sender.as_ref());
+            let mut info = info.clone();
+            // A router passes on the packets of others in both directions.
+            if sender.is_some_and(|sender| sender.sources != Sources::None) {
+                info.sender = None;
+            }
+            all.push(info);
+        }
+        all
+    }
+
+    /// Returns the reasons why the rules of the container behind a port differ from those that its owner expects.
+    pub(super) fn problems_of(&self, ifindex: u32) -> Vec<String> {
+        let mut problems = Vec::new();
+        let world = &self.last.world;
+        let workload = world
+            .ports
+            .get(&ifindex)
+            .and_then(|port| port.workload.as_deref());
+        let Some((port, workload)) = self.ports.get(ifindex).zip(workload) else {
+            return problems;
+        };
+        if let Some(Err(why)) = workload.egress.as_deref().map(sandbox::check) {
+            problems.push(format!(
+                "{workload} can't connect to anything, because its label {} is malformed: {why}",
+                sandbox::LABEL
+            ));
+        }
+        let unfiltered = self.others.unfiltered(&port.info);
+        if !unfiltered.is_empty() && world.enforced_on(Some(workload)).is_some() {
+            problems.push(format!(
+                "the rules of {workload} can't be enforced on its interface {}, which has no port on this host: use a bridge or a \
+                 weave network instead",
+                unfiltered.join(" and ")
+            ));
+        }
+        problems
+    }
+}

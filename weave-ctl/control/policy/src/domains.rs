@@ -1,0 +1,174 @@
+//! Egress rules by domain name (control.md 6.10). Such a rule matches the addresses to which the container itself has resolved
+//! one of its names.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::str::FromStr;
+use std::sync::Arc;
+
+use weave_types::hostname::{Hostname, strip_domain};
+
+use crate::document::{Peer, Tier};
+use crate::rules::RuleSet;
+use crate::workload::Workload;
+use crate::world::World;
+use crate::{Direction, PolicyError};
+
+/// Address at which Azure's machines reach their platform.
+const AZURE_PLATFORM: Ipv4Addr = Ipv4Addr::new(168, 63, 129, 16);
+
+/// Domain name, or `*.` and a name for all names below that one (NPEP-133).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct DomainPattern(String);
+
+impl FromStr for DomainPattern {
+    type Err = PolicyError;
+
+    fn from_str(text: &str) -> Result<Self, PolicyError> {
+        let name = text.strip_prefix("*.").unwrap_or(text);
+        // A mistyped address or port must not pass for a name.
+        let last_label = name.trim_end_matches('.').rsplit('.').next().unwrap_or(name);
+        if name.parse::<Hostname>().is_err() || last_label.bytes().all(|byte| byte.is_ascii_digit()) {
+            return Err(PolicyError::Domain(text.chars().take(80).collect()));
+        }
+        Ok(Self(text.trim_end_matches('.').to_ascii_lowercase()))
+    }
+}
+
+impl DomainPattern {
+    /// Returns whether the pattern stands for a name, which is in lower case and has no final dot.
+    #[must_use]
+    pub fn matches(&self, name: &str) -> bool {
+        match self.0.strip_prefix("*.") {
+            Some(domain) => strip_domain(name, domain).is_some(),
+            None => self.0 == name,
+        }
+    }
+}
+
+impl fmt::Display for DomainPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Address that WeaveDNS has given a container for a name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Resolution {
+    pub address: IpAddr,
+    /// Name that the container has asked for, in lower case and without a final dot.
+    pub name: String,
+    /// Whether the name is one of the cluster, as opposed to one from an upstream server.
+    pub is_local: bool,
+}
+
+/// Names in the egress rules of one container.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct NameRules {
+    /// Names in its label `weave.egress`, if it has that.
+    listed: Option<Vec<DomainPattern>>,
+    /// Names in the label and in all documents.
+    named: Vec<DomainPattern>,
+}
+
+impl NameRules {
+    /// Returns whether the container has the label `weave.egress`.
+    #[must_use]
+    pub fn is_sandbox(&self) -> bool {
+        self.listed.is_some()
+    }
+
+    /// Returns whether the container may resolve a name.
+    #[must_use]
+    pub fn may_resolve(&self, name: &str) -> bool {
+        self.listed
+            .as_ref()
+            .is_none_or(|listed| listed.iter().any(|pattern| pattern.matches(name)))
+    }
+
+    /// Returns whether any rule has this name.
+    #[must_use]
+    pub fn has(&self, name: &str) -> bool {
+        self.named.iter().any(|pattern| pattern.matches(name))
+    }
+}
+
+/// Containers of this host with egress rules, by each of their addresses; `None` while a container's labels are unknown.
+pub type RestrictedClients = BTreeMap<IpAddr, Option<Arc<NameRules>>>;
+
+impl World {
+    /// Returns the names in the egress rules of a container; `None` if it has no egress rule.
+    #[must_use]
+    pub fn name_rules(&self, workload: &Workload) -> Option<NameRules> {
+        let set = RuleSet::new(self, workload, Direction::Egress);
+        let mut rules = NameRules::default();
+        for placed in &set.rules {
+            let patterns = placed.rule.peers.iter().filter_map(Peer::domain).cloned();
+            rules.named.extend(patterns.clone());
+            if placed.rule.tier == Tier::Label {
+                rules.listed.get_or_insert_default().extend(patterns);
+            }
+        }
+        (!set.rules.is_empty()).then_some(rules)
+    }
+
+    /// Returns whether a name may open something else than in `earlier`.
+    #[must_use]
+    pub fn has_other_names_than(&self, earlier: &Self) -> bool {
+        !self.has_same_documents(earlier) || !self.sandboxes.keys().eq(earlier.sandboxes.keys())
+    }
+
+    /// Returns the clients whose queries WeaveDNS has to treat according to their rules.
+    #[must_use]
+    pub fn restricted_clients(&self) -> RestrictedClients {
+        let mut clients = RestrictedClients::new();
+        for port in self.ports.values() {
+            let rules = match port.workload.as_deref().map(|workload| self.name_rules(workload)) {
+                Some(Some(rules)) => Some(Arc::new(rules)),
+                None if self.closes_unknown() => None,
+                Some(None) | None => continue,
+            };
+            clients.extend(port.addresses.iter().map(|address| (*address, rules.clone())));
+        }
+        clients
+    }
+
+    /// Returns whether rules for the name of a resolution apply to its address. The owner of a public name can point it
+    /// anywhere, so such a name never leads to a private address, a container or this host.
+    #[must_use]
+    pub fn accepts(&self, resolution: &Resolution) -> bool {
+        let remote = self.remote(resolution.address);
+        resolution.is_local || is_public(resolution.address) && !remote.is_host && remote.workload.is_none()
+    }
+
+    /// Lets explanations take into account that the container with the address `own` has resolved a name.
+    pub fn add_resolution(&mut self, own: IpAddr, resolution: Resolution) {
+        if self.accepts(&resolution) {
+            self.resolved
+                .entry((own, resolution.address))
+                .or_default()
+                .push(resolution.name);
+        }
+    }
+}
+
+/// Returns whether an address may be that of a server on the Internet (RFC 6890). Those for documentation and benchmarks
+/// count, because labs and transparent proxies use them in place of public ones.
+#[must_use]
+pub fn is_public(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(ip) => {
+            let is_reserved = matches!(
+                ip.octets(),
+                [0 | 127 | 224..=255, ..] | [100, 64..=127, ..] | [192, 0, 0, _]
+            );
+            !is_reserved && !ip.is_private() && !ip.is_link_local() && ip != AZURE_PLATFORM
+        }
+        IpAddr::V6(ip) => match ip.segments() {
+            // NAT64 (RFC 6052).
+            [0x64, 0xff9b, 0, 0, 0, 0, ..] => is_public(Ipv4Addr::from_bits(ip.to_bits() as u32).into()),
+            [first, ..] => first >> 13 == 1,
+        },
+    }
+}

@@ -1,0 +1,116 @@
+//! The label `weave.egress`, which makes a container a *sandbox*: it connects only to the destinations that the label lists
+//! (control.md 6.10).
+//!
+//! The label becomes a document in a tier before all others. Its entries pass a connection on to the other tiers, and its last
+//! rule denies the rest, so it can only restrict.
+
+use std::net::IpAddr;
+
+use weave_common::policy::{ICMP, ICMPV6};
+
+use crate::PolicyError;
+use crate::block::Block;
+use crate::document::{Action, Document, DocumentKind, Peer, Ports, Rule, Tier};
+use crate::workload::Port;
+
+/// Key of the label.
+pub const LABEL: &str = "weave.egress";
+/// Maximum length of its value, in bytes.
+pub const MAX_LENGTH: usize = 8192;
+
+/// Checks a value of the label.
+///
+/// # Errors
+/// The first entry that is malformed, with the reason.
+pub fn check(value: &str) -> Result<(), PolicyError> {
+    entries(value).map(drop)
+}
+
+/// Returns a value in the form that is gossiped: printable, and of a limited length. A malformed value stays malformed.
+pub(crate) fn normalise(value: &str) -> String {
+    let printable = value.chars().map(|c| match c {
+        _ if c.is_ascii_whitespace() => ' ',
+        _ if c.is_ascii_graphic() => c,
+        _ => '?',
+    });
+    printable.take(MAX_LENGTH + 1).collect()
+}
+
+/// Returns the rules for a value of the label. A malformed one lists nothing.
+pub(crate) fn document(value: &str) -> Document {
+    let (mut rules, name) = match entries(value) {
+        Ok(rules) => (rules, "not listed"),
+        Err(_) => (Vec::new(), "malformed"),
+    };
+    rules.push(Rule {
+        tier: Tier::Label,
+        action: Action::Deny,
+        name: name.to_owned(),
+        peers: Vec::new(),
+        ports: Vec::new(),
+    });
+    Document::generated(DocumentKind::Label, LABEL.to_owned(), [Vec::new(), rules])
+}
+
+fn entries(value: &str) -> Result<Vec<Rule>, PolicyError> {
+    if value.len() > MAX_LENGTH {
+        return Err(PolicyError::LabelTooLong(MAX_LENGTH));
+    }
+    let texts = value.split(',').map(str::trim).filter(|text| !text.is_empty());
+    texts
+        .map(|text| entry(text).map_err(|why| why.at(format!("entry \"{text:.80}\""))))
+        .collect()
+}
+
+/// Parses `DESTINATION[:PORTS]`.
+fn entry(text: &str) -> Result<Rule, PolicyError> {
+    if text.contains("://") {
+        return Err(PolicyError::Url);
+    }
+    let (destination, ports) = match text.rsplit_once(':') {
+        Some((destination, ports)) if !text.ends_with(']') => (destination, parse_ports(ports)?),
+        _ => (text, Vec::new()),
+    };
+    Ok(Rule {
+        tier: Tier::Label,
+        action: Action::Pass,
+        name: text.to_owned(),
+        peers: vec![parse_destination(destination)?],
+        ports,
+    })
+}
+
+/// Parses a name, an address or a block. IPv6 needs brackets, because its last group would look like a port.
+fn parse_destination(text: &str) -> Result<Peer, PolicyError> {
+    let bare = match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(bare) => bare,
+        None if text.contains(':') => return Err(PolicyError::Colons),
+        None => text,
+    };
+    match bare
+        .parse::<IpAddr>()
+        .ok()
+        .map(Block::from)
+        .or_else(|| Block::parse(bare))
+    {
+        Some(block) => Ok(block.into()),
+        None => text.parse().map(Peer::Domain),
+    }
+}
+
+/// Parses `PORT[-PORT][/PROTOCOL]` or `icmp`.
+fn parse_ports(text: &str) -> Result<Vec<Ports>, PolicyError> {
+    let invalid = || PolicyError::Port(text.chars().take(80).collect());
+    let (first, last) = text.split_once('-').unzip();
+    let last: Port = last.unwrap_or(text).parse().map_err(|_| invalid())?;
+    match first.map(str::parse) {
+        None if last.protocol == ICMP => Ok([ICMP, ICMPV6]
+            .map(|protocol| Ports::Range(protocol, 0..=u16::MAX))
+            .into()),
+        None => Ok(vec![Ports::Range(last.protocol, last.number..=last.number)]),
+        Some(Ok(first @ 1..)) if first <= last.number => {
+            Ok(vec![Ports::Range(last.protocol, first..=last.number)])
+        }
+        Some(_) => Err(invalid()),
+    }
+}

@@ -1,0 +1,222 @@
+//! Queries of containers with egress rules (control.md 6.10).
+//!
+//! An answer leaves only after the kernel allows its addresses, so no first packet is denied. A sandbox resolves only the names
+//! that it lists, and nothing but the question goes to an upstream server.
+
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+use weave_names::containers::Asker;
+use weave_names::zone::Zone;
+use weave_policy::domains::{NameRules, Resolution, RestrictedClients};
+use weave_types::hostname::strip_domain;
+
+use crate::answer::{Verdict, put_error, put_servfail};
+use crate::lookups::Lookups;
+use crate::wire::{self, Query, Response, rcode};
+
+/// Time for which an answer waits for the kernel.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Request to let a container reach the addresses of an answer.
+#[derive(Debug)]
+pub struct Opening {
+    /// An address of the container.
+    pub client: IpAddr,
+    /// Addresses, with the name.
+    pub resolved: Vec<Resolution>,
+    /// Time for which the container may cache them.
+    pub ttl: Duration,
+    done: oneshot::Sender<()>,
+}
+
+impl Opening {
+    /// Releases the answer, or makes the query fail.
+    pub fn finish(self, result: Result<(), String>) {
+        match result {
+            Ok(()) => drop(self.done.send(())),
+            Err(error) => {
+                tracing::warn!(%error, client = %self.client, "cannot allow the addresses of a name")
+            }
+        }
+    }
+}
+
+/// Egress rules of a client.
+pub(crate) enum Restriction {
+    None,
+    /// The client, or its rules, are not known yet.
+    Unknown,
+    Rules(Restricted),
+}
+
+/// Client with egress rules.
+pub(crate) struct Restricted {
+    address: IpAddr,
+    pub(crate) rules: Arc<NameRules>,
+}
+
+/// State that all servers of a host share.
+pub(crate) struct Egress {
+    /// Local domain in lower case, without a final dot.
+    domain: String,
+    /// `None` until the rules that an earlier daemon has left are known.
+    clients: RwLock<Option<RestrictedClients>>,
+    pub(crate) opener: OnceLock<mpsc::UnboundedSender<Opening>>,
+    pub(crate) lookups: Lookups,
+}
+
+impl Egress {
+    pub(crate) fn new(domain: String, clients: Option<RestrictedClients>) -> Self {
+        Self {
+            domain,
+            clients: RwLock::new(clients),
+            opener: OnceLock::new(),
+            lookups: Lookups::default(),
+        }
+    }
+
+    pub(crate) fn set_clients(&self, clients: RestrictedClients) {
+        *self.clients.write().unwrap_or_else(PoisonError::into_inner) = Some(clients);
+    }
+
+    /// Returns the addresses of the clients that are, or may be, sandboxes; `None` while they are unknown.
+    pub(crate) fn sandboxes(&self) -> Option<Vec<IpAddr>> {
+        let clients = self.clients.read().unwrap_or_else(PoisonError::into_inner);
+        let all = clients.as_ref()?.iter();
+        let sandboxes = all.filter(|(_, rules)| rules.as_deref().is_none_or(NameRules::is_sandbox));
+        Some(sandboxes.map(|(address, _)| *address).collect())
+    }
+
+    pub(crate) fn restriction(&self, zone: &Zone, asker: Asker) -> Restriction {
+        let clients = self.clients.read().unwrap_or_else(PoisonError::into_inner);
+        if asker == Asker::Host || clients.as_ref().is_some_and(RestrictedClients::is_empty) {
+            return Restriction::None;
+        }
+        let Some((clients, address)) = clients.as_ref().zip(zone.containers.address_of(asker)) else {
+            return Restriction::Unknown;
+        };
+        match clients.get(&address).cloned() {
+            None => Restriction::None,
+            Some(None) => Restriction::Unknown,
+            Some(Some(rules)) => Restriction::Rules(Restricted { address, rules }),
+        }
+    }
+
+    /// Returns the names by which a rule may know the name of a query. A short name means the same with the local domain.
+    fn spellings(&self, name: String) -> Vec<String> {
+        match strip_domain(&name, &self.domain) {
+            Some(short) if !short.contains('.') => vec![short.to_owned(), name],
+            None if !name.contains('.') => vec![format!("{name}.{}", self.domain), name],
+            _ => vec![name],
+        }
+    }
+
+    /// Returns the query of a sandbox without anything but its question. `search` has the sandbox's search domains.
+    ///
+    /// # Errors
+    /// The response, if the name is not listed. NXDOMAIN lets a resolver go on with its search list.
+    pub(crate) fn screen(
+        &self,
+        client: &Restricted,
+        search: &[String],
+        message: &[u8],
+    ) -> Result<Vec<u8>, Vec<u8>> {
+        let query = Query::read(message)
+            .ok()
+            .filter(|query| query.header.flags & (wire::QR | wire::OPCODE) == 0);
+        let Some(Query {
+            header,
+            question: Some(question),
+            udp_size,
+        }) = query
+        else {
+            return Err(Vec::new());
+        };
+        let name = wire::text(question.name);
+        let is_listed = |name: &str| {
+            self.spellings(name.to_owned())
+                .iter()
+                .any(|name| client.rules.may_resolve(name))
+        };
+        if is_listed(&name) {
+            let mut plain = wire::query(question.name, question.kind, udp_size);
+            plain.splice(..2, header.id.to_be_bytes());
+            return Ok(plain);
+        }
+        let domains = search.iter().chain([&self.domain]);
+        let meant = domains
+            .filter_map(|domain| strip_domain(&name, domain))
+            .min_by_key(|head| head.len())
+            .unwrap_or(&name);
+        // Resolvers make these queries by themselves.
+        if !is_listed(meant) && strip_domain(meant, "arpa").is_none() {
+            self.lookups.refuse(client.address, meant);
+        }
+        let mut response = Vec::new();
+        put_error(message, rcode::NXDOMAIN, &mut response);
+        Err(response)
+    }
+
+    /// Waits until the client may reach the addresses in a response, if a rule has their name. A failure becomes SERVFAIL.
+    pub(crate) async fn open(
+        &self,
+        client: &Restricted,
+        verdict: Verdict,
+        request: &[u8],
+        response: &mut Vec<u8>,
+    ) {
+        let Some((name, answer)) = read(request, response) else {
+            return;
+        };
+        let names = self
+            .spellings(name)
+            .into_iter()
+            .filter(|name| client.rules.has(name));
+        let resolved = Vec::from_iter(names.flat_map(|name| resolutions(&name, &answer, verdict)));
+        if resolved.is_empty() {
+            return;
+        }
+        let (done, is_done) = oneshot::channel();
+        let opening = Opening {
+            client: client.address,
+            resolved,
+            ttl: Duration::from_secs(answer.ttl.into()),
+            done,
+        };
+        let is_sent = self
+            .opener
+            .get()
+            .is_some_and(|opener| opener.send(opening).is_ok());
+        if !is_sent || !matches!(tokio::time::timeout(OPEN_TIMEOUT, is_done).await, Ok(Ok(()))) {
+            put_servfail(request, response);
+        }
+    }
+
+    /// Remembers the addresses that an upstream server has given a container.
+    pub(crate) fn record(&self, client: Option<IpAddr>, request: &[u8], response: &[u8]) {
+        if let Some(client) = client
+            && let Some((name, answer)) = read(request, response)
+        {
+            self.lookups
+                .add(client, resolutions(&name, &answer, Verdict::Forward));
+        }
+    }
+}
+
+/// Returns the name of a query, and its response if that has addresses.
+fn read(request: &[u8], response: &[u8]) -> Option<(String, Response)> {
+    let answer = Response::read(response).filter(|answer| !answer.addresses.is_empty())?;
+    Some((wire::text(Query::read(request).ok()?.question?.name), answer))
+}
+
+fn resolutions(name: &str, answer: &Response, verdict: Verdict) -> Vec<Resolution> {
+    let resolution = |address: &IpAddr| Resolution {
+        address: address.to_canonical(),
+        name: name.to_owned(),
+        is_local: verdict == Verdict::Local,
+    };
+    answer.addresses.iter().map(resolution).collect()
+}

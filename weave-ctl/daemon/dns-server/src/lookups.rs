@@ -1,0 +1,128 @@
+//! Outside names that containers have asked for lately. They give flows their names, and let connections survive the first rule
+//! that allows them by name.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Mutex;
+
+use tokio::sync::Notify;
+use weave_policy::domains::Resolution;
+
+use crate::upstream::lock;
+
+/// Maximum number of clients.
+const MAX_CLIENTS: usize = 512;
+/// Maximum number of addresses, and of refused names, of one client.
+const MAX_ENTRIES: usize = 512;
+
+/// Recent lookups, by an address of the client.
+#[derive(Default)]
+pub struct Lookups {
+    state: Mutex<State>,
+    has_refused: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    clients: HashMap<IpAddr, Client>,
+    /// Number of the latest lookup.
+    serial: u64,
+}
+
+#[derive(Default)]
+struct Client {
+    /// Number of the latest lookup that has given each result.
+    resolved: HashMap<Resolution, u64>,
+    /// Number of queries for each name that is not reported yet.
+    refused: BTreeMap<String, u64>,
+    /// Number of the client's latest lookup.
+    serial: u64,
+}
+
+/// Queries of a sandbox for a name that its label does not list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refused {
+    /// An address of the sandbox.
+    pub client: IpAddr,
+    /// Printable name in lower case, without a final dot or a search domain.
+    pub name: String,
+    /// Number of queries.
+    pub queries: u64,
+}
+
+impl State {
+    /// Returns the entry of a client that has just asked. A new one replaces the client that has been silent longest.
+    fn client(&mut self, address: IpAddr) -> &mut Client {
+        if self.clients.len() >= MAX_CLIENTS && !self.clients.contains_key(&address) {
+            let oldest = self.clients.values().map(|client| client.serial).min();
+            self.clients.retain(|_, client| Some(client.serial) != oldest);
+        }
+        self.serial += 1;
+        let client = self.clients.entry(address).or_default();
+        client.serial = self.serial;
+        client
+    }
+}
+
+impl Lookups {
+    pub(crate) fn add(&self, client: IpAddr, resolved: Vec<Resolution>) {
+        let mut state = lock(&self.state);
+        let client = state.client(client);
+        client
+            .resolved
+            .extend(resolved.into_iter().map(|one| (one, client.serial)));
+        if client.resolved.len() > MAX_ENTRIES {
+            let mut all = Vec::from_iter(std::mem::take(&mut client.resolved));
+            all.sort_unstable_by_key(|(_, serial)| *serial);
+            client
+                .resolved
+                .extend(all.into_iter().rev().take(MAX_ENTRIES * 3 / 4));
+        }
+    }
+
+    pub(crate) fn refuse(&self, client: IpAddr, name: &str) {
+        let mut state = lock(&self.state);
+        let refused = &mut state.client(client).refused;
+        if refused.len() < MAX_ENTRIES || refused.contains_key(name) {
+            *refused.entry(name.to_owned()).or_default() += 1;
+        }
+        self.has_refused.notify_one();
+    }
+
+    /// Returns what the client with this address has resolved, the latest last. A container may ask from any of its addresses.
+    #[must_use]
+    pub fn resolved_by(&self, client: IpAddr) -> Vec<Resolution> {
+        let state = lock(&self.state);
+        let mut all = Vec::from_iter(
+            state
+                .clients
+                .get(&client)
+                .into_iter()
+                .flat_map(|client| &client.resolved),
+        );
+        all.sort_unstable_by_key(|(_, serial)| **serial);
+        all.into_iter()
+            .map(|(resolution, _)| resolution.clone())
+            .collect()
+    }
+
+    /// Waits until [`Self::take_refused`] may have something.
+    pub async fn wait_for_refusal(&self) {
+        self.has_refused.notified().await;
+    }
+
+    /// Returns the queries that were refused since the last call.
+    #[must_use]
+    pub fn take_refused(&self) -> Vec<Refused> {
+        let mut all = Vec::new();
+        for (&client, entry) in &mut lock(&self.state).clients {
+            let refused = std::mem::take(&mut entry.refused).into_iter();
+            all.extend(refused.map(|(name, queries)| Refused {
+                client,
+                name,
+                queries,
+            }));
+        }
+        all
+    }
+}

@@ -1,0 +1,177 @@
+//! The nftables table `inet weave-guard` inside a container with rules. It closes the two ways out that no filter at a port
+//! can (control.md 6.9):
+//!
+//! - An interface that a runtime adds later has no filter until the daemon has seen it.
+//! - Docker's DNS server listens inside the container, but may send its queries from the host.
+//!
+//! The table has no owner, so it needs no daemon. The messages are built here because a container's start waits for them.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use netlink_sys::protocols::NETLINK_NETFILTER;
+
+use crate::nfnetlink::kernel::{self, EQUAL, NOT_EQUAL};
+use crate::nfnetlink::{
+    compare, discard, expression, load, message, nested, number, numbers, text, transaction,
+};
+use crate::{NetError, Netlink, Netns, bridge, namespaces, plugin_pair, raw_netlink, secondary};
+
+const TABLE: &str = "weave-guard";
+const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+/// Beginning of the names that runtimes give to interfaces.
+const RUNTIME_PREFIX: &str = "eth";
+/// Maximum number of interfaces in a rule. The kernel allows 128 expressions.
+const MAX_INTERFACES: usize = 100;
+/// `NFPROTO_INET`.
+const FAMILY: u8 = 1;
+/// `NFT_META_NFPROTO`.
+const META_FAMILY: u32 = 15;
+
+/// Base chain, with the `NFT_META_*` keys of the interface that its packets use.
+struct Chain {
+    name: &'static str,
+    hook: u32,
+    interface_index: u32,
+    interface_name: u32,
+}
+
+const PREROUTING: Chain = Chain {
+    name: "prerouting",
+    hook: 0,
+    interface_index: 4,
+    interface_name: 6,
+};
+const POSTROUTING: Chain = Chain {
+    name: "postrouting",
+    hook: 4,
+    interface_index: 5,
+    interface_name: 7,
+};
+
+/// Content of the table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Guard {
+    /// Indices of the interfaces that may carry packets besides weave's own; `None` for all.
+    pub interfaces: Option<BTreeSet<u32>>,
+    /// Whether Docker's DNS server gets no queries. Those that are redirected to WeaveDNS are not affected.
+    pub blocks_docker_dns: bool,
+}
+
+impl Guard {
+    /// Creates or replaces the table, in one transaction.
+    ///
+    /// # Errors
+    /// If the kernel lacks nftables.
+    pub async fn replace(&self, ns: &Netns) -> Result<(), NetError> {
+        let deletion = vec![
+            table(kernel::NEW_TABLE, libc::NLM_F_CREATE),
+            table(kernel::DELETE_TABLE, 0),
+        ];
+        send(ns, [deletion, self.creation()].concat()).await
+    }
+
+    /// Creates the table unless there is one.
+    ///
+    /// # Errors
+    /// If the kernel lacks nftables.
+    pub async fn create(&self, ns: &Netns) -> Result<(), NetError> {
+        crate::link::ignore_errno(send(ns, self.creation()).await, libc::EEXIST)
+    }
+
+    fn creation(&self) -> Vec<Vec<u8>> {
+        let mut all = vec![table(kernel::NEW_TABLE, libc::NLM_F_CREATE | libc::NLM_F_EXCL)];
+        for chain in [PREROUTING, POSTROUTING] {
+            let hook = nested(4, &[number(1, chain.hook), number(2, 0)]);
+            let attributes = [text(1, TABLE), text(3, chain.name), hook, text(7, "filter")];
+            all.push(command(kernel::NEW_CHAIN, libc::NLM_F_CREATE, &attributes));
+            all.extend(self.interfaces.as_ref().map(|known| chain.drop_unknown(known)));
+        }
+        if self.blocks_docker_dns {
+            all.push(PREROUTING.drop_if(vec![
+                meta(META_FAMILY),
+                compare(EQUAL, &[kernel::IPV4]),
+                load(kernel::NETWORK_HEADER, 16, 4),
+                compare(EQUAL, &DOCKER_DNS.octets()),
+            ]));
+        }
+        // This changes nothing, but is acknowledged after the errors of all other messages.
+        all.push(table(kernel::NEW_TABLE, libc::NLM_F_ACK));
+        all
+    }
+}
+
+impl Chain {
+    fn drop_unknown(&self, known: &BTreeSet<u32>) -> Vec<u8> {
+        let mut conditions = vec![meta(self.interface_index)];
+        conditions.extend(
+            known
+                .iter()
+                .take(MAX_INTERFACES)
+                .map(|index| compare(NOT_EQUAL, &index.to_ne_bytes())),
+        );
+        conditions.extend([
+            meta(self.interface_name),
+            compare(EQUAL, RUNTIME_PREFIX.as_bytes()),
+            meta(self.interface_name),
+            compare(NOT_EQUAL, plugin_pair::GUEST_PREFIX.as_bytes()),
+        ]);
+        self.drop_if(conditions)
+    }
+
+    fn drop_if(&self, mut expressions: Vec<Vec<u8>>) -> Vec<u8> {
+        expressions.push(discard());
+        let attributes = [text(1, TABLE), text(2, self.name), nested(4, &expressions)];
+        command(kernel::NEW_RULE, libc::NLM_F_CREATE, &attributes)
+    }
+}
+
+/// Removes the table, if there is one.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn remove(ns: &Netns) -> Result<(), NetError> {
+    let removed = send(ns, vec![table(kernel::DELETE_TABLE, libc::NLM_F_ACK)]).await;
+    crate::link::ignore_errno(removed, libc::ENOENT)
+}
+
+/// Removes the tables of all attached containers of a host.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn remove_all(nl: &Netlink) -> Result<(), NetError> {
+    let mut ports = nl.links().await?;
+    ports.retain(|link| bridge::is_port(&link.name) || secondary::is_secondary(link));
+    if ports.is_empty() {
+        return Ok(());
+    }
+    let containers = namespaces::by_nsid(nl).await;
+    for nsid in BTreeSet::from_iter(ports.iter().map(|port| port.peer_nsid)) {
+        if let Some(container) = containers.open(nsid).await {
+            remove(&container.ns).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn send(ns: &Netns, messages: Vec<Vec<u8>>) -> Result<(), NetError> {
+    let exchange = move || {
+        let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
+        raw_netlink::exchange(&socket, &transaction(&messages), |_| {})
+    };
+    ns.try_run("change the nftables table weave-guard of a container", exchange)
+        .await
+}
+
+fn command(kind: u16, flags: i32, attributes: &[Vec<u8>]) -> Vec<u8> {
+    message(kind, flags as u16, FAMILY, 0, attributes)
+}
+
+fn table(kind: u16, flags: i32) -> Vec<u8> {
+    command(kind, flags, &[text(1, TABLE)])
+}
+
+/// Encodes an expression that loads a property of the packet into register 1.
+fn meta(key: u32) -> Vec<u8> {
+    expression("meta", &numbers(&[(1, 1), (2, key)]))
+}

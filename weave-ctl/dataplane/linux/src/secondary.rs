@@ -1,0 +1,128 @@
+//! Secondary ports: the host ends of the interfaces that other programs have given an attached container, such as Docker's
+//! `eth0` (control.md 6.9).
+//!
+//! Such a port has [`Mark::Secondary`] until its container is detached, whatever the container does to its weave interface. Its
+//! alias has the addresses that the interface had first, so the container cannot choose others later.
+
+use std::collections::BTreeSet;
+
+use weave_types::address::IpNetwork;
+
+use crate::identity::Identity;
+use crate::link::Link;
+use crate::marks::Mark;
+use crate::{NetError, Netlink, Netns, bridge};
+
+/// Interface inside a container, with the place that it leads to.
+#[derive(Debug)]
+pub struct Interface {
+    /// The device, as the container sees it.
+    pub link: Link,
+    /// Its other end.
+    pub end: End,
+}
+
+/// Other end of an interface.
+#[derive(Debug)]
+pub enum End {
+    /// Inside the container: loopback, a tunnel over another interface, or a device of nested containers.
+    Inside,
+    /// Port of the weave bridge.
+    Weave,
+    /// Another device of this host.
+    Host(Box<Link>),
+    /// A network card, macvlan, or a pair into another namespace. No filter on this host sees only its frames.
+    Elsewhere,
+}
+
+/// Returns the interfaces of the container with the namespace `nsid`; `None` unless it is attached.
+///
+/// # Errors
+/// If the kernel does not list the devices.
+pub async fn interfaces(nl: &Netlink, nsid: i32) -> Result<Option<Vec<Interface>>, NetError> {
+    let mut all = Vec::new();
+    for link in nl.links_in(nsid).await? {
+        let end = end_of(nl, nsid, &link).await?;
+        all.push(Interface { link, end });
+    }
+    let is_attached = all.iter().any(|interface| matches!(interface.end, End::Weave));
+    Ok(is_attached.then_some(all))
+}
+
+async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<End, NetError> {
+    const LOOPBACK: u32 = 1;
+    if link.index == LOOPBACK || link.kind.is_some() && link.peer_nsid.is_none() {
+        return Ok(End::Inside);
+    }
+    let candidate = match link.peer {
+        Some(index) if link.is_pair() => nl.link_by_index(index).await?,
+        _ => None,
+    };
+    Ok(match candidate {
+        Some(port) if (port.peer_nsid, port.peer) != (Some(nsid), Some(link.index)) => End::Elsewhere,
+        Some(port) if bridge::is_port(&port.name) => End::Weave,
+        Some(port) => End::Host(Box::new(port)),
+        None => End::Elsewhere,
+    })
+}
+
+/// Returns the present addresses of an interface in the namespace `nsid`; `None` until its runtime has set it up.
+///
+/// # Errors
+/// If the kernel does not list the addresses.
+pub async fn identity(nl: &Netlink, nsid: i32, interface: &Link) -> Result<Option<Identity>, NetError> {
+    let addresses = nl.all_addresses_in(Some(nsid), interface.index).await?;
+    if !interface.up || addresses.is_empty() {
+        return Ok(None);
+    }
+    Ok(interface
+        .mac
+        .map(|mac| Identity::new(mac, addresses.iter().map(IpNetwork::ip))))
+}
+
+/// Makes a device a secondary port, and returns its new state. An existing alias stays.
+///
+/// # Errors
+/// If the device is gone, or the kernel refuses.
+pub async fn adopt(nl: &Netlink, port: &Link, identity: Option<Identity>) -> Result<Link, NetError> {
+    Mark::Secondary.set(nl, port, true).await?;
+    if let (Some(identity), None) = (identity, &port.alias) {
+        identity.write(nl, port.index).await?;
+    }
+    nl.link(&port.name).await
+}
+
+/// Undoes [`adopt`]. Does nothing for other devices.
+///
+/// # Errors
+/// If the device is gone, or the kernel refuses.
+pub async fn release(nl: &Netlink, port: &Link) -> Result<(), NetError> {
+    if is_secondary(port) && port.identity().is_some() {
+        nl.set_alias("remove an alias", port.index, String::new()).await?;
+    }
+    Mark::Secondary.set(nl, port, false).await
+}
+
+/// Returns whether a device is a secondary port.
+#[must_use]
+pub fn is_secondary(link: &Link) -> bool {
+    link.marks.contains(&Mark::Secondary)
+}
+
+/// Returns the secondary ports that lead into a container without a weave interface. `links` are all devices of the host.
+#[must_use]
+pub fn orphans(links: &[Link]) -> Vec<&Link> {
+    let ports = links.iter().filter(|link| bridge::is_port(&link.name));
+    let attached = BTreeSet::from_iter(ports.filter_map(|port| port.peer_nsid));
+    let is_orphan =
+        |link: &&Link| is_secondary(link) && link.peer_nsid.is_some_and(|nsid| !attached.contains(&nsid));
+    links.iter().filter(is_orphan).collect()
+}
+
+/// Returns whether a device leads into a namespace.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn leads_into(nl: &Netlink, port: &Link, ns: &Netns) -> Result<bool, NetError> {
+    Ok(nl.nsid_of(ns).await? == port.peer_nsid)
+}

@@ -1,0 +1,347 @@
+//! Names that containers have resolved, and the verdicts that follow from them (control.md 6.10).
+//!
+//! Each port has a share of both maps. The verdicts are derived from the names and the rules, and so are written again
+//! whenever the rules change. Only the daemon removes entries: nothing expires while it is away.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr};
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::time::Duration;
+
+use weave_common::policy::{
+    Direction, MAX_NAMES_PER_PORT, NameKey, NamedKey, ResolvedName, Verdict, protocol_port,
+};
+use weave_common::{host_ip, ip_bytes};
+use weave_mesh::reconcile::hash;
+use weave_policy::compile::Tables;
+use weave_policy::domains::Resolution;
+use weave_policy::rules::RuleSet;
+use weave_policy::world::World;
+
+use super::banks::monotonic_s;
+use super::pins;
+use crate::fastdp::maps::MapsError;
+use crate::fastdp::table::Trie;
+
+/// Time for which an address stays open after its TTL, or after its last use, in seconds. Many clients cache addresses for a
+/// minute whatever their TTL.
+const GRACE_S: u32 = 120;
+/// Longest TTL that counts, in seconds.
+const MAX_TTL_S: u64 = 24 * 3600;
+/// Size at which a share needs [`Names::sweep`]. The rest is for the next answer.
+const ALMOST_FULL: usize = MAX_NAMES_PER_PORT * 3 / 4;
+/// Size to which [`Names::sweep`] reduces such a share.
+const HALF_FULL: usize = MAX_NAMES_PER_PORT / 2;
+
+type Address = [u8; 16];
+const ALL_ADDRESSES: RangeInclusive<Address> = [0; 16]..=[u8::MAX; 16];
+
+/// Evidence that a container still uses an address. Stronger evidence is greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Use {
+    /// The port's table has a flow, which may have ended two minutes ago.
+    Flow,
+    /// The container has a connected socket.
+    Socket,
+}
+
+/// Contents of `POLICY_NAMES` and `POLICY_NAMED`.
+pub struct Names {
+    names: Trie<NameKey, ResolvedName>,
+    verdicts: Trie<NamedKey, Verdict>,
+}
+
+fn ip_of(key: &NameKey) -> IpAddr {
+    Ipv6Addr::from(key.address).to_canonical()
+}
+
+fn resolution(key: &NameKey, entry: &ResolvedName) -> Resolution {
+    let letters = entry.name.iter().take_while(|byte| **byte != 0);
+    Resolution {
+        address: ip_of(key),
+        name: letters.map(|byte| char::from(*byte)).collect(),
+        is_local: entry.is_local != 0,
+    }
+}
+
+fn egress_rules(world: &World, ifindex: u32) -> Option<RuleSet<'_>> {
+    let workload = world.ports.get(&ifindex)?.workload.as_deref()?;
+    Some(RuleSet::new(world, workload, Direction::Egress))
+}
+
+impl Names {
+    /// Opens the maps, and adopts their entries.
+    pub(super) fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
+        let mut names = Trie::open(bpf_dir, pins::NAMES)?;
+        let mut verdicts = Trie::open(bpf_dir, pins::NAMED)?;
+        names.reread()?;
+        verdicts.reread()?;
+        Ok(Self { names, verdicts })
+    }
+
+    /// Reverts what another process has changed. Returns whether there was anything.
+    pub(super) fn repair(&mut self) -> Result<bool, MapsError> {
+        Ok(self.names.repair()? | self.verdicts.repair()?)
+    }
+
+    fn names_in(
+        &self,
+        ifindex: u32,
+        addresses: RangeInclusive<Address>,
+    ) -> impl Iterator<Item = (&NameKey, &ResolvedName)> {
+        let key = |address, byte| {
+            (
+                NameKey {
+                    ifindex,
+                    address,
+                    name: [byte; 8],
+                },
+                NameKey::BITS,
+            )
+        };
+        let range = key(*addresses.start(), 0)..=key(*addresses.end(), u8::MAX);
+        self.names
+            .written()
+            .range(range)
+            .map(|((key, _), entry)| (key, entry))
+    }
+
+    fn verdicts_in(
+        &self,
+        ifindex: u32,
+        addresses: RangeInclusive<Address>,
+    ) -> impl Iterator<Item = (NamedKey, u32)> {
+        let key = |address, byte| {
+            (
+                NamedKey {
+                    ifindex,
+                    address,
+                    port: [byte; 4],
+                },
+                0,
+            )
+        };
+        let range = key(*addresses.start(), 0)..=key(*addresses.end(), u8::MAX);
+        self.verdicts.written().range(range).map(|(key, _)| *key)
+    }
+
+    /// Returns the larger number of entries that a port has in either map for these addresses.
+    fn size(&self, ifindex: u32, addresses: RangeInclusive<Address>) -> usize {
+        let names = self.names_in(ifindex, addresses.clone()).count();
+        names.max(self.verdicts_in(ifindex, addresses).count())
+    }
+
+    /// Returns what the container behind a port has resolved.
+    pub fn of_port(&self, ifindex: u32) -> impl Iterator<Item = Resolution> {
+        self.names_in(ifindex, ALL_ADDRESSES)
+            .map(|(key, entry)| resolution(key, entry))
+    }
+
+    /// Returns the names that have led the container behind a port to an address.
+    #[must_use]
+    pub fn leading_to(&self, ifindex: u32, address: IpAddr) -> Vec<String> {
+        let address = ip_bytes(host_ip(address));
+        let entries = self.names_in(ifindex, address..=address);
+        entries.map(|(key, entry)| resolution(key, entry).name).collect()
+    }
+
+    /// Returns whether a port needs [`Self::sweep`] before further names.
+    #[must_use]
+    pub fn is_almost_full(&self, ifindex: u32) -> bool {
+        self.size(ifindex, ALL_ADDRESSES) >= ALMOST_FULL
+    }
+
+    /// Returns the ports with entries that have expired.
+    #[must_use]
+    pub fn ports_to_sweep(&self) -> BTreeSet<u32> {
+        let now = monotonic_s();
+        let expired = self
+            .names
+            .written()
+            .iter()
+            .filter(|(_, entry)| entry.expires_s < now);
+        expired.map(|((key, _), _)| key.ifindex).collect()
+    }
+
+    /// Opens what the rules of a port allow by these names, as far as its share lasts.
+    ///
+    /// # Errors
+    /// If the kernel refuses an update.
+    pub fn add(
+        &mut self,
+        (world, tables): (&World, &Tables),
+        ifindex: u32,
+        resolved: &[Resolution],
+        ttl: Duration,
+    ) -> Result<(), MapsError> {
+        let Some(rules) = egress_rules(world, ifindex) else {
+            return Ok(());
+        };
+        let now = monotonic_s();
+        let expires_s = now + ttl.as_secs().min(MAX_TTL_S) as u32 + GRACE_S;
+        let mut size = self.size(ifindex, ALL_ADDRESSES);
+        for one in resolved.iter().filter(|one| world.accepts(one)) {
+            if size >= MAX_NAMES_PER_PORT {
+                break;
+            }
+            let address = ip_bytes(host_ip(one.address));
+            let name = hash(one.name.as_bytes()).to_be_bytes();
+            let key = (
+                NameKey {
+                    ifindex,
+                    address,
+                    name,
+                },
+                NameKey::BITS,
+            );
+            let earlier = self.names.written().get(&key).map_or(0, |entry| entry.expires_s);
+            let mut entry = ResolvedName {
+                resolved_s: now,
+                expires_s: expires_s.max(earlier),
+                is_local: one.is_local.into(),
+                owner: world.owner(one.address),
+                name: [0; _],
+            };
+            for (to, from) in entry.name.iter_mut().zip(one.name.bytes()) {
+                *to = from;
+            }
+            let before = self.size(ifindex, address..=address);
+            self.names.set(key, Some(entry))?;
+            self.write(&rules, tables, ifindex, one.address)?;
+            size += self.size(ifindex, address..=address).saturating_sub(before);
+        }
+        Ok(())
+    }
+
+    /// Returns the verdicts that follow from the names of one address.
+    fn derive(
+        &self,
+        rules: &RuleSet<'_>,
+        tables: &Tables,
+        ifindex: u32,
+        ip: IpAddr,
+    ) -> BTreeMap<(NamedKey, u32), Verdict> {
+        let address = ip_bytes(host_ip(ip));
+        let mut verdicts = BTreeMap::new();
+        for (first, bits, verdict) in tables.named_verdicts(rules, ip, &self.leading_to(ifindex, ip)) {
+            let port = protocol_port(first.protocol, first.number).to_be_bytes();
+            let length = NamedKey::FIXED_BITS + u32::from(bits);
+            verdicts.insert(
+                (
+                    NamedKey {
+                        ifindex,
+                        address,
+                        port,
+                    },
+                    length,
+                ),
+                verdict,
+            );
+        }
+        verdicts
+    }
+
+    /// Replaces the verdicts of one address. New ones come first, so that no allowed packet is lost.
+    fn write(
+        &mut self,
+        rules: &RuleSet<'_>,
+        tables: &Tables,
+        ifindex: u32,
+        ip: IpAddr,
+    ) -> Result<(), MapsError> {
+        let address = ip_bytes(host_ip(ip));
+        let wanted = self.derive(rules, tables, ifindex, ip);
+        let stale = Vec::from_iter(
+            self.verdicts_in(ifindex, address..=address)
+                .filter(|key| !wanted.contains_key(key)),
+        );
+        for (key, verdict) in wanted {
+            self.verdicts.set(key, Some(verdict))?;
+        }
+        stale.into_iter().try_for_each(|key| self.verdicts.set(key, None))
+    }
+
+    /// Adds the verdicts for rules that are about to take effect, and returns them all for [`Self::retain`]. Forgets the names of
+    /// ports that are gone, and those whose address has passed to another container.
+    pub(super) fn prepare(
+        &mut self,
+        world: &World,
+        tables: &Tables,
+    ) -> Result<BTreeMap<(NamedKey, u32), Verdict>, MapsError> {
+        let mut addresses = BTreeMap::<u32, BTreeSet<IpAddr>>::new();
+        for ((key, bits), entry) in self.names.written().clone() {
+            let owner = world.owner(ip_of(&key));
+            // A name can arrive before the labels of its container.
+            let is_current = world.ports.contains_key(&key.ifindex)
+                && [0, owner].contains(&entry.owner)
+                && world.accepts(&resolution(&key, &entry));
+            self.names
+                .set((key, bits), is_current.then_some(ResolvedName { owner, ..entry }))?;
+            addresses.entry(key.ifindex).or_default().insert(ip_of(&key));
+        }
+        let mut wanted = BTreeMap::new();
+        for (ifindex, addresses) in addresses {
+            if let Some(rules) = egress_rules(world, ifindex) {
+                let verdicts = addresses
+                    .into_iter()
+                    .flat_map(|ip| self.derive(&rules, tables, ifindex, ip));
+                wanted.extend(verdicts.take(MAX_NAMES_PER_PORT));
+            }
+        }
+        for (key, verdict) in &wanted {
+            self.verdicts.set(*key, Some(*verdict))?;
+        }
+        Ok(wanted)
+    }
+
+    /// Removes all other verdicts.
+    pub(super) fn retain(&mut self, wanted: BTreeMap<(NamedKey, u32), Verdict>) -> Result<(), MapsError> {
+        self.verdicts.replace(wanted, |_| true)
+    }
+
+    /// Removes all entries.
+    pub(super) fn clear(&mut self) -> Result<(), MapsError> {
+        self.retain(BTreeMap::new())?;
+        self.names.replace(BTreeMap::new(), |_| true)
+    }
+
+    /// Closes the expired addresses of a port that are not in use. A port that is almost full also loses those that were
+    /// resolved longest ago, the ones in use last.
+    ///
+    /// # Errors
+    /// If the kernel refuses an update.
+    pub fn sweep(
+        &mut self,
+        (world, tables): (&World, &Tables),
+        ifindex: u32,
+        used: &BTreeMap<IpAddr, Use>,
+    ) -> Result<(), MapsError> {
+        let Some(rules) = egress_rules(world, ifindex) else {
+            return Ok(());
+        };
+        let now = monotonic_s();
+        let mut entries = Vec::from_iter(
+            self.names_in(ifindex, ALL_ADDRESSES)
+                .map(|(key, entry)| (*key, *entry)),
+        );
+        entries.sort_by_cached_key(|(key, entry)| (used.get(&ip_of(key)), entry.resolved_s));
+        let size = self.size(ifindex, ALL_ADDRESSES);
+        let excess = if size < ALMOST_FULL {
+            0
+        } else {
+            entries.len() - entries.len() * HALF_FULL / size
+        };
+        for (rank, (key, mut entry)) in entries.into_iter().enumerate() {
+            if used.contains_key(&ip_of(&key)) {
+                entry.expires_s = entry.expires_s.max(now + GRACE_S);
+            }
+            let stays = rank >= excess && entry.expires_s >= now;
+            self.names.set((key, NameKey::BITS), stays.then_some(entry))?;
+            if !stays {
+                self.write(&rules, tables, ifindex, ip_of(&key))?;
+            }
+        }
+        Ok(())
+    }
+}

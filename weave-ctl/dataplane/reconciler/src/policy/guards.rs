@@ -1,0 +1,110 @@
+//! Keeps a [guard](weave_linux::container_guard) in each container with enforced rules.
+
+use std::collections::BTreeMap;
+
+use weave_linux::container_guard::{self, Guard};
+use weave_linux::{Netlink, namespaces};
+use weave_node::policy::Interfaces;
+use weave_policy::world::World;
+
+/// Guard of one container.
+#[derive(Clone, PartialEq)]
+struct Entry {
+    /// Interface index of a port. It tells the container from an earlier one whose namespace had the same ID.
+    port: u32,
+    guard: Guard,
+}
+
+/// Guards by the ID of their network namespace; `None` for what an earlier daemon may have left.
+#[derive(Default)]
+pub(super) struct Guards(BTreeMap<i32, Option<Entry>>);
+
+impl Guards {
+    /// Assumes that all containers have a guard of an earlier daemon.
+    pub(super) fn adopt(world: &World) -> Self {
+        Self(
+            world
+                .ports
+                .values()
+                .filter_map(|port| Some((port.netns_id?, None)))
+                .collect(),
+        )
+    }
+
+    /// Follows a snapshot whose ports have their filters. Returns the ports of the sandboxes that lack their guard, with the reason.
+    pub(super) async fn update(
+        &mut self,
+        nl: &Netlink,
+        world: &World,
+        interfaces: &BTreeMap<i32, Interfaces>,
+    ) -> BTreeMap<u32, String> {
+        let mut failed = BTreeMap::new();
+        let changes = self.changes(world, interfaces);
+        if changes.is_empty() {
+            return failed;
+        }
+        let containers = namespaces::by_nsid(nl).await;
+        for (nsid, wanted) in changes {
+            let container = containers.open(Some(nsid)).await;
+            let Some(entry) = wanted else {
+                self.0.remove(&nsid);
+                if let Some(container) = container
+                    && let Err(error) = container_guard::remove(&container.ns).await
+                {
+                    tracing::warn!(%error, "interfaces that a container gets from now on may stay closed");
+                }
+                continue;
+            };
+            // The container has ended, or has no process yet.
+            let Some(container) = container else { continue };
+            match entry.guard.replace(&container.ns).await {
+                Ok(()) => {}
+                Err(error) if entry.guard.blocks_docker_dns => {
+                    failed.insert(entry.port, error.to_string());
+                    continue;
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "an interface that a container gets later is open until weave has seen it")
+                }
+            }
+            self.0.insert(nsid, Some(entry));
+        }
+        failed
+    }
+
+    /// Returns the guards to write, and with `None` those to remove.
+    fn changes(&self, world: &World, interfaces: &BTreeMap<i32, Interfaces>) -> BTreeMap<i32, Option<Entry>> {
+        let mut removed = BTreeMap::from_iter(self.0.keys().map(|nsid| (*nsid, None)));
+        let mut wanted = BTreeMap::new();
+        for (&ifindex, port) in &world.ports {
+            let Some(nsid) = port.netns_id else { continue };
+            let workload = port.workload.as_deref();
+            let has_rules = match workload {
+                Some(_) => world.enforced_on(workload).is_some(),
+                None => world.closes_unknown(),
+            };
+            if !has_rules {
+                // An earlier port with this ID belongs to a container that has ended.
+                wanted.remove(&nsid);
+                continue;
+            }
+            removed.remove(&nsid);
+            let Some((workload, interfaces)) = workload.zip(interfaces.get(&nsid)) else {
+                continue;
+            };
+            let is_sandbox = workload.egress.is_some();
+            let mut open = interfaces.filtered.clone();
+            if !is_sandbox {
+                open.extend(interfaces.unfiltered.keys());
+            }
+            let guard = Guard {
+                interfaces: Some(open),
+                blocks_docker_dns: is_sandbox,
+            };
+            wanted.insert(nsid, Some(Entry { port: ifindex, guard }));
+        }
+        wanted.retain(|nsid, entry| self.0.get(nsid) != Some(entry));
+        wanted.extend(removed);
+        wanted
+    }
+}

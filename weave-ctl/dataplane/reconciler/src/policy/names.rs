@@ -1,0 +1,135 @@
+//! Opens the addresses that WeaveDNS is about to give a container, and closes them when they are no longer needed
+//! (control.md 6.10).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tokio::task::block_in_place;
+use weave_dns_server::egress::Opening;
+use weave_linux::Netlink;
+use weave_overlay::policy::{Enforcer, Use};
+use weave_policy::compile::Tables;
+use weave_policy::domains::Resolution;
+use weave_policy::world::World;
+
+use super::{Kernel, State, connections};
+
+impl Kernel {
+    /// Adds the names by which this host's containers may reach addresses now to a snapshot, for explanations.
+    pub async fn add_resolutions(&self, world: &mut World) {
+        let state = self.state.lock().await;
+        let Some(enforcer) = &state.enforcer else { return };
+        for (ifindex, port) in &state.world.ports {
+            for resolution in enforcer.names.of_port(*ifindex) {
+                for own in &port.addresses {
+                    world.add_resolution(*own, resolution.clone());
+                }
+            }
+        }
+    }
+}
+
+impl State {
+    /// Opens the addresses of one answer at all ports of its container.
+    pub(super) async fn open(&mut self, nl: &Netlink, opening: &Opening) -> anyhow::Result<()> {
+        let own = self
+            .world
+            .port_of(opening.client)
+            .context("the container has no rules")?;
+        let ports = Vec::from_iter(self.world.ports_beside(own).map(|(ifindex, _)| ifindex));
+        let enforcer = self
+            .enforcer
+            .as_mut()
+            .context("the BPF programs are not loaded")?;
+        let rules = (&*self.world, &self.tables);
+        let full = ports
+            .iter()
+            .copied()
+            .filter(|ifindex| enforcer.names.is_almost_full(*ifindex))
+            .collect();
+        sweep(nl, enforcer, rules, full).await?;
+        for ifindex in ports {
+            enforcer
+                .names
+                .add(rules, ifindex, &opening.resolved, opening.ttl)?;
+        }
+        Ok(())
+    }
+
+    /// Closes the addresses that have expired and are not in use.
+    pub(super) async fn expire_names(&mut self, nl: &Netlink) {
+        let Some(enforcer) = &mut self.enforcer else {
+            return;
+        };
+        let ports = Vec::from_iter(enforcer.names.ports_to_sweep());
+        if let Err(error) = sweep(nl, enforcer, (&self.world, &self.tables), ports).await {
+            tracing::warn!(%error, "addresses that a container has resolved stay open for now");
+        }
+    }
+
+    /// Gives ports with new rules the names that their containers have resolved before, so that connections which the rules
+    /// allow survive the change.
+    pub(super) fn recall_names(
+        &self,
+        enforcer: &mut Enforcer,
+        world: &World,
+        tables: &Tables,
+    ) -> anyhow::Result<()> {
+        let Some(dns) = &self.dns else { return Ok(()) };
+        let rules_in =
+            |world: &World, ifindex| world.name_rules(world.ports.get(ifindex)?.workload.as_deref()?);
+        let has_changed = world.may_forbid_more_than(&self.world);
+        for ifindex in world.ports.keys() {
+            let is_new = !self.tables.ports.contains_key(ifindex);
+            if !is_new && !has_changed {
+                continue;
+            }
+            let Some(rules) = rules_in(world, ifindex) else {
+                continue;
+            };
+            if rules_in(&self.world, ifindex).as_ref() == Some(&rules) {
+                continue;
+            }
+            let mut resolved = BTreeSet::<Resolution>::new();
+            for (other, port) in world.ports_beside(*ifindex) {
+                resolved.extend(enforcer.names.of_port(other));
+                // A sandbox has had its label from the start, and its addresses may have been another container's.
+                if !rules.is_sandbox() {
+                    resolved.extend(
+                        port.addresses
+                            .iter()
+                            .flat_map(|own| dns.lookups().resolved_by(*own)),
+                    );
+                }
+            }
+            resolved.retain(|one| rules.has(&one.name));
+            enforcer.names.add(
+                (world, tables),
+                *ifindex,
+                &Vec::from_iter(resolved),
+                Duration::ZERO,
+            )?;
+        }
+        Ok(())
+    }
+}
+
+async fn sweep(
+    nl: &Netlink,
+    enforcer: &mut Enforcer,
+    rules: (&World, &Tables),
+    ports: Vec<u32>,
+) -> anyhow::Result<()> {
+    let containers = connections::containers(nl, rules.0, ports.clone()).await;
+    for ifindex in ports {
+        let flows = block_in_place(|| enforcer.flows.destinations(ifindex));
+        let mut used = BTreeMap::from_iter(flows.into_iter().map(|address| (address, Use::Flow)));
+        if let Some(container) = containers.iter().find(|container| container.ifindex == ifindex) {
+            let sockets = container.connections().await?;
+            used.extend(sockets.iter().map(|socket| (socket.remote.ip(), Use::Socket)));
+        }
+        block_in_place(|| enforcer.names.sweep(rules, ifindex, &used))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,220 @@
+//! Finds the [secondary ports](weave_linux::secondary) of attached containers, counts their flows, and tells the node of them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use weave_linux::NetError;
+use weave_linux::bridge::is_port;
+use weave_linux::identity::Identity;
+use weave_linux::link::Link;
+use weave_linux::secondary::{self, End, Interface};
+use weave_node::Input;
+use weave_node::policy::{Interfaces, OtherInterfaces, PolicyInput};
+use weave_overlay::fastdp::attach;
+use weave_policy::world::Secondary;
+use weave_types::Now;
+
+use crate::handle::Shared;
+use crate::overlays::Overlays;
+
+/// Interval at which the interfaces of all containers are listed. The host gets no notification of one without a port.
+const LIST_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Interface that a runtime has made for a container, but not yet moved into it.
+#[derive(Debug)]
+pub struct PendingInterface {
+    /// Name that the container's end has on the host.
+    pub name: String,
+    /// Addresses that it will get.
+    pub identity: Identity,
+}
+
+/// Secondary ports of this host.
+#[derive(Default)]
+pub(crate) struct SecondaryPorts {
+    found: OtherInterfaces,
+    /// What the node knows.
+    told: OtherInterfaces,
+    next_listing: Now,
+}
+
+/// Treats the end of a container, or of one of its interfaces, as success.
+fn unless_gone(result: Result<(), NetError>) -> Result<(), NetError> {
+    match result {
+        Err(NetError::NoDevice(_)) => Ok(()),
+        Err(error) if error.errno() == Some(libc::ENODEV) => Ok(()),
+        result => result,
+    }
+}
+
+impl SecondaryPorts {
+    /// Adopts the interfaces of the container behind a weave port, and those that it is about to get.
+    pub(crate) async fn admit(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        primary: &Link,
+        pending: Vec<PendingInterface>,
+    ) -> Result<(), NetError> {
+        for PendingInterface { name, identity } in pending {
+            // Newer engines have moved the interface already.
+            if let Some(guest) = host.nl.find_link(&name).await?.filter(Link::is_pair)
+                && let (Some(peer), None) = (guest.peer, guest.peer_nsid)
+                && let Some(port) = host.nl.link_by_index(peer).await?
+                && !is_port(&port.name)
+            {
+                let port = secondary::adopt(&host.nl, &port, Some(identity)).await?;
+                self.add(host, overlays, &port).await?.primary = Some(primary.index);
+            }
+        }
+        if let Some(nsid) = primary.peer_nsid {
+            self.list(host, overlays, nsid).await?;
+        }
+        self.tell(host).await;
+        Ok(())
+    }
+
+    /// Handles a notification about any device.
+    pub(crate) async fn on_change(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        link: &Link,
+    ) -> Result<(), NetError> {
+        let Some(nsid) = link.peer_nsid else { return Ok(()) };
+        let is_known = self.found.containers.contains_key(&nsid);
+        // Either the first port of a container, or a further interface.
+        if is_port(&link.name) != is_known {
+            self.list(host, overlays, nsid).await?;
+            self.tell(host).await;
+        }
+        Ok(())
+    }
+
+    /// Handles the deletion of any device.
+    pub(crate) async fn on_deleted(&mut self, host: &Shared, ifindex: u32) {
+        self.found.ports.remove(&ifindex);
+        self.tell(host).await;
+    }
+
+    /// Compares the ports with `links`, which are all devices of the host.
+    pub(crate) async fn scan(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        now: Now,
+        links: &[Link],
+    ) -> Result<(), NetError> {
+        let marked = Vec::from_iter(links.iter().filter(|link| secondary::is_secondary(link)));
+        self.found
+            .ports
+            .retain(|ifindex, _| marked.iter().any(|link| link.index == *ifindex));
+        for port in marked {
+            self.add(host, overlays, port).await?;
+        }
+        let (ports, others): (Vec<_>, Vec<_>) = links.iter().partition(|link| is_port(&link.name));
+        let mut attached = BTreeSet::from_iter(ports.iter().filter_map(|port| port.peer_nsid));
+        self.found.containers.retain(|nsid, _| attached.contains(nsid));
+        if now < self.next_listing {
+            let unfinished = others.iter().filter(|link| link.identity().is_none());
+            let unfinished = BTreeSet::from_iter(unfinished.filter_map(|link| link.peer_nsid));
+            attached.retain(|nsid| unfinished.contains(nsid) || !self.found.containers.contains_key(nsid));
+        } else {
+            self.next_listing = now + LIST_INTERVAL;
+        }
+        let mut result = Ok(());
+        for nsid in attached {
+            result = result.and(self.list(host, overlays, nsid).await);
+        }
+        self.tell(host).await;
+        result
+    }
+
+    /// Gives a port back to its runtime, unless its container has been attached again.
+    pub(crate) async fn release(&mut self, host: &Shared, port: &Link) -> Result<(), NetError> {
+        if let Some(nsid) = port.peer_nsid
+            && secondary::interfaces(&host.nl, nsid).await?.is_some()
+        {
+            return Ok(());
+        }
+        let remove = || {
+            attach::remove_filter(&port.name);
+            weave_overlay::policy::remove_filters(&port.name);
+        };
+        unless_gone(host.nl.remove_filters(port, remove).await)?;
+        unless_gone(secondary::release(&host.nl, port).await)?;
+        self.on_deleted(host, port.index).await;
+        Ok(())
+    }
+
+    /// Lists the interfaces of one container, and adopts their ports.
+    async fn list(&mut self, host: &Shared, overlays: &mut Overlays, nsid: i32) -> Result<(), NetError> {
+        let Some(all) = secondary::interfaces(&host.nl, nsid).await? else {
+            self.found.containers.remove(&nsid);
+            return Ok(());
+        };
+        let mut interfaces = Interfaces::default();
+        for Interface { link, end } in all {
+            match end {
+                End::Elsewhere => {
+                    interfaces.unfiltered.insert(link.index, link.name);
+                    continue;
+                }
+                End::Host(port) => unless_gone(self.adopt(host, overlays, *port, nsid, &link).await)?,
+                End::Inside | End::Weave => {}
+            }
+            interfaces.filtered.insert(link.index);
+        }
+        self.found.containers.insert(nsid, interfaces);
+        Ok(())
+    }
+
+    async fn adopt(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        mut port: Link,
+        nsid: i32,
+        interface: &Link,
+    ) -> Result<(), NetError> {
+        if !secondary::is_secondary(&port) || port.alias.is_none() {
+            // The next scan reads the addresses again.
+            let identity = secondary::identity(&host.nl, nsid, interface)
+                .await
+                .unwrap_or_default();
+            port = secondary::adopt(&host.nl, &port, identity).await?;
+        }
+        self.add(host, overlays, &port).await.map(drop)
+    }
+
+    /// Adds or updates a port.
+    async fn add(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        port: &Link,
+    ) -> Result<&mut Secondary, NetError> {
+        if !self.found.ports.contains_key(&port.index)
+            && let Some(programs) = overlays.programs_mut()
+            && let Err(error) = programs.count_flows(&port.name)
+            && nix::net::if_::if_nametoindex(port.name.as_str()).is_ok()
+        {
+            tracing::warn!(%error, port = %port.name, "flows through a container's secondary port are not counted");
+        }
+        let (info, secondary) = self.found.ports.entry(port.index).or_default();
+        *info = crate::ports::info(port);
+        if let (Some(master), None) = (port.master, &secondary.bridge) {
+            secondary.bridge = host.nl.link_by_index(master).await?.map(|bridge| bridge.name);
+        }
+        Ok(secondary)
+    }
+
+    async fn tell(&mut self, host: &Shared) {
+        if self.told != self.found {
+            self.told.clone_from(&self.found);
+            host.node
+                .tell(Input::Policy(PolicyInput::OtherInterfaces(self.found.clone())))
+                .await;
+        }
+    }
+}

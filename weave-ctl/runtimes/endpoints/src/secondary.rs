@@ -1,0 +1,62 @@
+//! Beginning and end of a container's [secondary ports](weave_linux::secondary).
+
+use weave_linux::link::Link;
+use weave_linux::{NetError, secondary};
+use weave_reconciler::PendingInterface;
+
+use crate::{Endpoints, Error, State};
+
+impl Endpoints {
+    /// Waits until network policy applies to all interfaces of the container behind a port, and to those that it is about to get.
+    ///
+    /// # Errors
+    /// If there is no such port, or its rules cannot be enforced.
+    pub async fn admit_secondary_ports(
+        &self,
+        port: &str,
+        pending: Vec<PendingInterface>,
+    ) -> Result<(), Error> {
+        let State { nl, control, .. } = &*self.0;
+        let port = nl.link(port).await?;
+        let ifindex = port.index;
+        control.host.adopt_secondary_ports(port, pending).await?;
+        if control.host.policy().may_have_rules() {
+            control.node.admit_secondary_ports(ifindex).await?;
+        }
+        Ok(())
+    }
+}
+
+impl State {
+    /// Releases the secondary ports of containers that are detached. One that has only lost its weave interface still has its
+    /// record, and gains nothing. `links` are all devices of the host.
+    pub(crate) async fn release_secondary_ports(&self, links: &[Link]) -> Result<(), Error> {
+        for port in secondary::orphans(links) {
+            if !self.has_record_for(port).await? {
+                self.control.host.release_secondary_port(port.clone()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn has_record_for(&self, port: &Link) -> Result<bool, NetError> {
+        for record in self.select(|record| !record.port.is_empty()) {
+            // Docker moves the interfaces of a starting container one by one, and describes it only afterwards.
+            let is_possible = match &record.container.namespace {
+                None => self
+                    .nl
+                    .find_link(&record.port)
+                    .await?
+                    .is_none_or(|own| own.peer_nsid.is_none()),
+                Some(namespace) => match namespace.at_path() {
+                    Some(ns) => secondary::leads_into(&self.nl, port, &ns).await?,
+                    None => false,
+                },
+            };
+            if is_possible {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
