@@ -87,16 +87,23 @@ fn the_chart_renders_to_the_manifest() {
         };
         run(&["lint", "--strict"])?;
 
-        // With default values, the chart renders to weave.yaml, apart from empty lines and Helm's comments.
-        let rendered = run(&["template"])?;
-        let lines = rendered
-            .lines()
-            .filter(|line| !line.is_empty() && !line.starts_with("# Source"));
-        let rendered: String = lines.flat_map(|line| [line, "\n"]).collect();
-        ensure!(
-            rendered == std::fs::read_to_string(contrib("weave.yaml"))?,
-            "weave.yaml should be:\n{rendered}"
-        );
+        // The chart renders to the manifests, apart from empty lines and Helm's comments.
+        let reader = [
+            "template",
+            "--set=reader=true",
+            "--show-only=templates/reader.yaml",
+        ];
+        for (name, args) in [("weave.yaml", &["template"][..]), ("reader.yaml", &reader)] {
+            let rendered = run(args)?;
+            let lines = rendered
+                .lines()
+                .filter(|line| !line.is_empty() && !line.starts_with("# Source"));
+            let rendered: String = lines.flat_map(|line| [line, "\n"]).collect();
+            ensure!(
+                rendered == std::fs::read_to_string(contrib(name))?,
+                "{name} should be:\n{rendered}"
+            );
+        }
 
         // Changed values appear in the manifest, and the port follows `WEAVE_HTTP_ADDR`.
         let changed = run(&[

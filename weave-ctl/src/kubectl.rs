@@ -133,7 +133,7 @@ impl Forward {
             address
         });
         let address = address.ok_or_else(|| {
-            failure!("Cannot reach the pod kube-system/weave-reader-0. Apply weave's reader.yaml, and bind its role 'weave-reader' to your account.")
+            failure!("Cannot reach the pod kube-system/weave-reader-0. Apply weave-kubernetes-reader.yaml (Helm: --set reader=true), and bind the role 'weave-reader' to your account.")
         })?;
         Ok(Self {
             _kubectl: kubectl,

@@ -10,6 +10,9 @@ env: {}
 # password that only keeps strangers out.
 passwordSecret: ""
 
+# Whether to install the pod and the role for `kubectl weave`. They are always in kube-system, where the plugin looks.
+reader: false
+
 # Directories of the nodes in which the container runtime looks for plugins and for their configuration.
 cniBinDir: /opt/cni/bin
 cniConfDir: /etc/cni/net.d

@@ -195,17 +195,23 @@ fn root_file_system(directory: &Path, files: &tree::Sources<'_>, arch: Arch, wor
     files.write_licences(&directory.join("usr/share/doc/weave"))
 }
 
-/// Writes the Helm chart and the manifest, with the name of the image.
+/// Writes the Helm chart and the manifests, with the name of the image.
 fn chart(place: &Place, work: &Path, out: &Path) -> Result<()> {
     let source = root().join("contrib/kubernetes");
     let copy = |name: &str, to: PathBuf| -> Result<()> {
         let text = fs::read_to_string(source.join(name))?;
         tree::write_file(&to, text.replace(&Place::default().image, &place.image), 0o644)
     };
-    for name in ["Chart.yaml", "values.yaml", "templates/weave.yaml"] {
+    for name in [
+        "Chart.yaml",
+        "values.yaml",
+        "templates/weave.yaml",
+        "templates/reader.yaml",
+    ] {
         copy(&format!("chart/{name}"), work.join("weave").join(name))?;
     }
     tar(work, &["weave"], &out.join(format!("weave-{VERSION}.tgz")))?;
+    copy("reader.yaml", out.join("weave-kubernetes-reader.yaml"))?;
     copy("weave.yaml", out.join("weave-kubernetes.yaml"))
 }
 
