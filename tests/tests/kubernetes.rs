@@ -3,6 +3,7 @@
 
 mod account;
 mod migration;
+mod node_ports;
 mod nodes;
 mod policy;
 mod rollouts;

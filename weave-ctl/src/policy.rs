@@ -357,7 +357,6 @@ mod tests {
             separation: None,
             sides: Vec::new(),
             has_several_backends: false,
-            may_be_node_port: false,
             warnings: Vec::new(),
         });
         let text = verdicts_text(&verdicts, Terminal::from_process());

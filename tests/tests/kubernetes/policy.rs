@@ -67,6 +67,16 @@ pub fn pods(label: &str, value: &str) -> Value {
     json!({"podSelector": {"matchLabels": {label: value}}})
 }
 
+/// Returns the ClusterNetworkPolicy `admin` of the tier `Admin`.
+pub fn admin_policy(mut spec: Value) -> Value {
+    spec["tier"] = "Admin".into();
+    spec["priority"] = 1.into();
+    json!({
+        "apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy",
+        "metadata": {"name": "admin"}, "spec": spec,
+    })
+}
+
 #[test]
 #[ignore = "needs root, Kubernetes"]
 fn policies_apply_to_pods_and_services() {
@@ -110,13 +120,10 @@ fn policies_apply_to_pods_and_services() {
                 cluster.apply_file(&contrib("cluster-network-policy.yaml"))?;
                 let mut from = pods("name", "far");
                 from["namespaceSelector"] = json!({});
-                let policy = [json!({
-                    "apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "admin"},
-                    "spec": {
-                        "tier": "Admin", "priority": 1, "subject": {"namespaces": {}},
-                        "ingress": [{"action": "Deny", "from": [{"pods": from}]}],
-                    },
-                })];
+                let rule = json!({"action": "Deny", "from": [{"pods": from}]});
+                let policy = [admin_policy(
+                    json!({"subject": {"namespaces": {}}, "ingress": [rule]}),
+                )];
                 eventually("the new kind", || cluster.apply(&policy))?;
                 web.expect(&[&near], &[&far])
             },

@@ -15,7 +15,7 @@ use weave_tests::process::{LIMIT, wait_for_without_backoff};
 use super::{ATTEMPT, ipam, ping, reach, service, step, with_cluster};
 
 /// Port of the second node that is forwarded to its pod.
-const HOST_PORT: u16 = 8000;
+pub(super) const HOST_PORT: u16 = 8000;
 
 #[test]
 #[ignore = "needs root, Kubernetes"]
@@ -44,6 +44,9 @@ fn pods_and_services_work_through_updates_and_crashes() {
         })?;
         let address = service(cluster, "web", json!({"type": "NodePort"}))?;
         step("ClusterIP", || check_cluster_ip(cluster, address, &web, &clients))?;
+        step("a pod does not hide behind a node", || {
+            super::node_ports::check_real_senders(cluster, &web, &clients)
+        })?;
         step("NodePort and hostPort", || {
             check_node_ports(cluster, &web, &clients)
         })?;

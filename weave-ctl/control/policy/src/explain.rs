@@ -1,6 +1,7 @@
 //! Answers to `weave policy list`, `show` and `check`.
 
 mod near_miss;
+mod node_port;
 mod separation;
 
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use crate::Direction;
 use crate::document::{Action, Document, DocumentId, Tier};
 use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::workload::{Port, Workload};
-use crate::world::World;
+use crate::world::{Remote, World};
 use crate::{PolicyError, sandbox};
 
 impl From<&DocumentId> for DocumentName {
@@ -276,7 +277,8 @@ pub fn check<E: From<PolicyError>>(
         port.protocol = ICMPV6;
     }
     let direct = [(destination, port)];
-    let backends = world.services.get(&(destination, port)).map(|one| &one.backends);
+    let translation = node_port::follow(world, source, destination, port);
+    let backends = translation.backends.as_ref();
     let in_order = [Direction::Egress, Direction::Ingress];
     let mut sides = Vec::new();
     for (target, port) in backends.map_or(&direct[..], Vec::as_slice) {
@@ -373,6 +375,7 @@ pub fn check<E: From<PolicyError>>(
             near_miss,
         });
     }
+    verdicts.extend(translation.sides);
     Ok(ConnectionVerdict {
         denied: separation.is_some() || verdicts.iter().any(|side| side.denied),
         from: name_of(world, source),
@@ -381,7 +384,6 @@ pub fn check<E: From<PolicyError>>(
         separation,
         sides: verdicts,
         has_several_backends: backends.is_some_and(|all| all.len() > 1),
-        may_be_node_port: world.nodes.contains_key(&destination) && world.workload(source).is_some(),
         warnings: Vec::new(),
     })
 }
@@ -401,8 +403,11 @@ pub fn objection(
 }
 
 fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> Ruling {
-    let remote = set.world.remote_of(own, other);
-    let decision = set.decide_for(&remote, port);
+    explain_remote(set, &set.world.remote_of(own, other), port)
+}
+
+fn explain_remote(set: &RuleSet<'_>, remote: &Remote<'_>, port: Port) -> Ruling {
+    let decision = set.decide_for(remote, port);
     let mut reason = match decision {
         Decision::Open if set.rules.is_empty() => "open, no policy selects it".to_owned(),
         Decision::Open if set.rules[0].rule.tier == Tier::Label => {
@@ -423,7 +428,7 @@ fn explain_side(set: &RuleSet<'_>, own: IpAddr, other: IpAddr, port: Port) -> Ru
         }
         // No document can allow what the label does not list.
         if tier != Tier::Label {
-            near_miss = near_miss::closest(set, &set.rules[position], &remote, port);
+            near_miss = near_miss::closest(set, &set.rules[position], remote, port);
         }
     }
     Ruling {

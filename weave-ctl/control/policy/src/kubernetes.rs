@@ -1,6 +1,7 @@
 //! Copy of the Kubernetes objects that network policy depends on (control.md 6.6).
 
 pub mod directory;
+pub mod node_ports;
 mod objects;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ use crate::document::Document;
 use crate::records::Endpoint;
 use crate::workload::{Port, Workload};
 use crate::world::{Frontend, Holder, World};
-use directory::{Node, Service, ServicePort};
+use directory::{Node, NodePort, Service, ServicePort};
 use objects::{Object, Pod, Slice};
 
 /// Annotation in which each node lists the addresses of its bridge, separated by commas.
@@ -45,11 +46,6 @@ impl Kind {
         Self::Service,
         Self::EndpointSlice,
     ];
-
-    /// Returns whether verdicts depend on such objects. The others are kept for commands, and are not saved.
-    fn affects_rules(self) -> bool {
-        !matches!(self, Self::Service | Self::EndpointSlice)
-    }
 }
 
 /// Event of a watch, with objects as the API server sends them.
@@ -112,7 +108,7 @@ impl Cluster {
     pub fn restore<'a>(saved: impl Iterator<Item = &'a Value>) -> Self {
         let objects = saved.filter_map(|value| <(Key, Object)>::deserialize(value).ok());
         Self {
-            objects: objects.filter(|(key, _)| key.0.affects_rules()).collect(),
+            objects: objects.collect(),
             ..Self::default()
         }
     }
@@ -153,8 +149,7 @@ impl Cluster {
                 Err(why) => drop(self.problems.insert(key, why.to_string())),
                 Ok(object) if target.get(&key) == object.as_ref() => {}
                 Ok(object) => {
-                    self.changes
-                        .extend((had_synced && key.0.affects_rules()).then(|| key.clone()));
+                    self.changes.extend(had_synced.then(|| key.clone()));
                     target.remove(&key);
                     target.extend(object.map(|object| (key, object)));
                 }
@@ -163,7 +158,7 @@ impl Cluster {
         if self.has_synced() && !had_synced {
             let all = self.objects.keys().chain(self.staged.keys());
             self.changes = all
-                .filter(|key| key.0.affects_rules() && self.objects.get(key) != self.staged.get(key))
+                .filter(|key| self.objects.get(key) != self.staged.get(key))
                 .cloned()
                 .collect();
             self.objects = std::mem::take(&mut self.staged);
@@ -248,7 +243,7 @@ impl Cluster {
     pub fn fill(&self, world: &mut World) -> Settled {
         world.documents.extend(self.documents().cloned());
         let mut settled = Vec::new();
-        for (_, object) in self.all(Kind::Node) {
+        for ((_, _, name), object) in self.all(Kind::Node) {
             let Object::Node {
                 addresses,
                 labels,
@@ -270,7 +265,14 @@ impl Cluster {
                 .bridges
                 .extend(bridge.iter().map(|address| (*address, internal.clone())));
             settled.extend(addresses);
+            world.directory.nodes.push(Node {
+                name: name.clone(),
+                addresses: addresses.clone(),
+                internal: internal.clone(),
+                bridge: bridge.clone(),
+            });
         }
+        world.directory.node_ports = [self.node_ports(), self.host_ports()].concat();
         let pods = self
             .pods()
             .flat_map(|pod| pod.addresses.iter().map(move |address| (*address, pod)));
@@ -292,14 +294,67 @@ impl Cluster {
         pod.is_some_and(|pod| !pod.addresses.is_empty())
     }
 
-    /// Adds Services and nodes, and the destinations that kube-proxy gives connections to Services.
-    pub fn add_services(&self, world: &mut World) {
+    /// Returns the EndpointSlices by namespace and Service.
+    fn slices(&self) -> BTreeMap<(&String, &String), Vec<&Slice>> {
         let mut slices = BTreeMap::<_, Vec<&Slice>>::new();
         for ((_, namespace, _), object) in self.all(Kind::EndpointSlice) {
             if let Object::Slice(slice) = object {
                 slices.entry((namespace, &slice.service)).or_default().push(slice);
             }
         }
+        slices
+    }
+
+    fn node_ports(&self) -> Vec<NodePort> {
+        let mut slices = self.slices();
+        let mut all = Vec::new();
+        for ((_, namespace, name), object) in self.all(Kind::Service) {
+            let Object::Service(service) = object else {
+                continue;
+            };
+            let slices = slices.remove(&(namespace, name)).unwrap_or_default();
+            for (name, port, node_port) in &service.ports {
+                all.extend(node_port.map(|number| NodePort {
+                    addresses: None,
+                    port: Port { number, ..*port },
+                    backends: backends(&slices, name, |slice| &slice.ready),
+                    unready: backends(&slices, name, |slice| &slice.unready),
+                    is_local: service.is_local,
+                }));
+            }
+        }
+        all
+    }
+
+    fn host_ports(&self) -> Vec<NodePort> {
+        let mut all = Vec::new();
+        for pod in self.pods().filter(|pod| !pod.host_ports.is_empty()) {
+            let Some(Object::Node {
+                addresses, bridge, ..
+            }) = self.get(Kind::Node, "", &pod.node)
+            else {
+                continue;
+            };
+            for one in &pod.host_ports {
+                let mut addresses = [addresses.as_slice(), bridge].concat();
+                addresses.retain(|address| one.address.is_none_or(|only| only == *address));
+                let backend = |address: &IpAddr| SocketAddr::new(*address, one.target);
+                all.push(NodePort {
+                    addresses: Some(addresses),
+                    port: one.port,
+                    backends: pod.addresses.iter().map(backend).collect(),
+                    unready: Vec::new(),
+                    is_local: true,
+                });
+            }
+        }
+        all
+    }
+
+    /// Adds what only commands need: Services, the destinations that kube-proxy gives their connections, and the nodes
+    /// of pods.
+    pub fn add_services(&self, world: &mut World) {
+        let mut slices = self.slices();
         // With IPVS the host has the addresses of all Services. Otherwise it serves such an address itself, as NodeLocal
         // DNSCache does.
         let is_local = |address: &IpAddr| world.host.contains(address);
@@ -313,7 +368,7 @@ impl Cluster {
             let ports = Vec::from_iter(service.ports.iter().map(|(name, port, node_port)| ServicePort {
                 port: *port,
                 node_port: *node_port,
-                backends: backends(&slices, name),
+                backends: backends(&slices, name, |slice| &slice.ready),
             }));
             for one in &ports {
                 let with = |number| Port { number, ..one.port };
@@ -349,33 +404,21 @@ impl Cluster {
                 endpoints: slices.iter().flat_map(|slice| &slice.ready).copied().collect(),
             });
         }
-        for ((_, _, name), object) in self.all(Kind::Node) {
-            if let Object::Node {
-                addresses,
-                internal,
-                bridge,
-                ..
-            } = object
-            {
-                world.directory.nodes.push(Node {
-                    name: name.clone(),
-                    addresses: addresses.clone(),
-                    internal: internal.clone(),
-                    bridge: bridge.clone(),
-                });
+        for (address, holder) in &world.holders {
+            if let Some(pod) = self.pod(&holder.workload) {
+                world.directory.placement.insert(*address, pod.node.clone());
             }
         }
     }
 }
 
-/// Returns the ready endpoints of the port with this name.
-fn backends(slices: &[&Slice], port: &str) -> Vec<SocketAddr> {
+/// Returns some endpoints of the port with this name.
+fn backends(slices: &[&Slice], port: &str, addresses: fn(&Slice) -> &[IpAddr]) -> Vec<SocketAddr> {
     let mut all = Vec::new();
     for slice in slices {
         if let Some(target) = slice.ports.get(port) {
             all.extend(
-                slice
-                    .ready
+                addresses(slice)
                     .iter()
                     .map(|address| SocketAddr::new(*address, *target)),
             );

@@ -214,6 +214,7 @@ fn port_match(range: &Range<u32>) -> String {
     }
 }
 
-fn family(block: Block) -> &'static str {
+/// Returns the name of a block's family in nftables.
+pub(crate) fn family(block: Block) -> &'static str {
     if block.is_ipv4() { "ip" } else { "ip6" }
 }

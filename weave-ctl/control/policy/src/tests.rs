@@ -293,12 +293,59 @@ fn a_check_follows_a_service_as_kube_proxy_does() {
     service["metadata"]["labels"]["service.kubernetes.io/headless"] = "".into();
     cluster.update(Update::new(Kind::Service, &Change::Upsert(service)));
     assert!(!is_allowed(&cluster, "client", "192.0.2.7", "80"));
-    assert!(cluster.take_changes().is_empty(), "no rule depends on a Service");
+    assert_eq!(
+        cluster.take_changes().len(),
+        2,
+        "the rules for NodePorts need both"
+    );
     assert!(
         cluster
             .holder(&Endpoint::of_pod("y", "one", "uid of a newer pod"))
             .is_none()
     );
+}
+
+#[test]
+fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
+    let app =
+        |name| json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": name}}}});
+    let rule = json!({"action": "Deny", "from": [app("client")]});
+    let spec = json!({"tier": "Baseline", "priority": 1, "subject": app("db"), "ingress": [rule]});
+    let node = json!({"metadata": {"name": "n"}, "status": {"addresses": [{"address": "192.168.0.2"}]}});
+    let metadata = json!({"namespace": "y", "name": "s", "labels": {"kubernetes.io/service-name": "s"}});
+    let service = json!({"metadata": metadata, "spec": {"ports": [{"port": 80, "nodePort": 2000}]}});
+    let mut cluster = cluster_with(&[
+        (
+            Kind::ClusterNetworkPolicy,
+            json!({"metadata": {"name": "deny"}, "spec": spec}),
+        ),
+        (Kind::Node, node),
+        (Kind::Service, service),
+        (Kind::Pod, pod("client", "client", "10.0.0.1")),
+        (Kind::Pod, pod("web", "web", "10.0.0.2")),
+        (Kind::Pod, pod("db", "db", "10.0.0.3")),
+    ]);
+    let endpoint = |ip, ready| json!({"addresses": [ip], "conditions": {"ready": ready}});
+    for (endpoints, expected) in [
+        (json!([]), false),
+        (json!([endpoint("10.0.0.2", true)]), true),
+        (
+            json!([endpoint("10.0.0.2", true), endpoint("10.0.0.3", false)]),
+            false,
+        ),
+        (json!([endpoint("192.168.0.2", true)]), false),
+    ] {
+        let slice = json!({"metadata": metadata, "ports": [{"port": 30000}], "endpoints": endpoints});
+        cluster.update(Update::new(Kind::EndpointSlice, &Change::Upsert(slice)));
+        assert_eq!(
+            is_allowed(&cluster, "client", "192.168.0.2", "2000"),
+            expected,
+            "{endpoints}"
+        );
+        assert!(is_allowed(&cluster, "web", "192.168.0.2", "2000"));
+        let chains = crate::kubernetes::node_ports::chains(&on_node(&cluster), "weave").unwrap();
+        assert_eq!(chains.contains("{ 6 . 2000 } goto denied"), !expected, "{chains}");
+    }
 }
 
 #[test]

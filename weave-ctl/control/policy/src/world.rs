@@ -51,9 +51,9 @@ pub struct World {
     pub(crate) nodes: BTreeMap<IpAddr, Labels>,
     /// Internal addresses of each node, by the addresses of its bridge.
     pub(crate) bridges: BTreeMap<IpAddr, Vec<IpAddr>>,
-    /// Services with backends, by address and port. Only commands have them: no rule depends on a Service.
+    /// Services with backends, by address and port. Only commands have them.
     pub services: BTreeMap<(IpAddr, Port), Frontend>,
-    /// Services and nodes by name, which also only commands have.
+    /// Nodes and their ports; for commands also the Services.
     pub directory: Directory,
     /// Generated documents. They are not among `documents`, so that they reset no connection.
     pub(crate) quarantines: Vec<Quarantine>,

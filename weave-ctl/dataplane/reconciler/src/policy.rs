@@ -174,6 +174,7 @@ impl Kernel {
             bridge: config.options.weave_bridge.clone(),
             allow_multicast: config.policy.allow_multicast,
             after_nat: config.policy.kubernetes,
+            routed: RoutedRules::new(config.policy.kubernetes),
             ..State::default()
         };
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -333,6 +334,7 @@ impl State {
         // may remove.
         self.read_samples();
         if self.after_nat && self.ports == *ports && block_in_place(|| self.follow_addresses(world))? {
+            self.routed.apply(nl.ns(), Some((world, &self.bridge))).await?;
             return Ok(BTreeMap::new());
         }
         // Only a complete success lets the next change take the short way above.
@@ -347,7 +349,7 @@ impl State {
         };
         // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
         // the others from being updated.
-        let wanted = routes.then_some((world, bridge.name.as_str()));
+        let wanted = (routes || self.after_nat).then_some((world, bridge.name.as_str()));
         let routed = self.routed.apply(nl.ns(), wanted).await;
 
         let mut enforcer = match self.enforcer.take() {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use weave_policy::kubernetes::directory::{Directory, Service};
+use weave_policy::kubernetes::directory::{Directory, NodePort, Service};
 use weave_policy::workload::{Port, has_ports};
 
 use crate::messages::{ClusterView, End, FlowAggregate, Kind};
@@ -57,6 +57,7 @@ impl ClusterView {
                 aggregate.from = node_or_address(directory, aggregate.from);
             }
             let Some(backends) = backends(directory, &aggregate) else {
+                direct.extend(self.passed_on(directory, &aggregate));
                 aggregate.to = node_or_address(directory, aggregate.to);
                 direct.push(aggregate);
                 continue;
@@ -67,14 +68,7 @@ impl ClusterView {
                 ));
             }
             for backend in backends {
-                let one = FlowAggregate {
-                    to: self.end_at(directory, backend.ip()),
-                    port: Port {
-                        number: backend.port(),
-                        ..aggregate.port
-                    },
-                    ..aggregate.clone()
-                };
+                let one = self.redirected(directory, &aggregate, backend);
                 translated.insert((one.key(), aggregate.key()), one);
             }
         }
@@ -91,6 +85,36 @@ impl ClusterView {
         }
         direct.extend(translated.into_values());
         (direct, warnings)
+    }
+
+    /// Returns the connections that another node opens for a client of its NodePort. A backend on that node counts them as
+    /// its host's, but they need a rule.
+    fn passed_on(&self, directory: &Directory, aggregate: &FlowAggregate) -> Vec<FlowAggregate> {
+        let Some(node_port) = node_port(directory, aggregate).filter(|one| !one.is_local) else {
+            return Vec::new();
+        };
+        let onward = |backend: &SocketAddr| FlowAggregate {
+            from: node_or_address(directory, aggregate.to.clone()),
+            ..self.redirected(directory, aggregate, backend)
+        };
+        node_port.backends.iter().map(onward).collect()
+    }
+
+    /// Returns an aggregate with a backend as its server.
+    fn redirected(
+        &self,
+        directory: &Directory,
+        aggregate: &FlowAggregate,
+        backend: &SocketAddr,
+    ) -> FlowAggregate {
+        FlowAggregate {
+            to: self.end_at(directory, backend.ip()),
+            port: Port {
+                number: backend.port(),
+                ..aggregate.port
+            },
+            ..aggregate.clone()
+        }
     }
 
     /// Returns the end of an aggregate that has this address now.
@@ -136,11 +160,18 @@ fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, 
     })
 }
 
-/// Returns the present backends of the aggregate's server; `None` unless that is a Service.
+fn node_port<'a>(directory: &'a Directory, aggregate: &FlowAggregate) -> Option<&'a NodePort> {
+    directory
+        .node_ports_at(aggregate.to.address?, aggregate.port)
+        .next()
+}
+
+/// Returns the present backends of the aggregate's server; `None` unless the client's node translates it.
 fn backends<'a>(directory: &'a Directory, aggregate: &FlowAggregate) -> Option<&'a [SocketAddr]> {
     let to = &aggregate.to;
     let service = match to.kind {
         Kind::Service => directory.service(&to.namespace, &to.name),
+        Kind::Host => return Some(&node_port(directory, aggregate)?.backends),
         // The host may have counted the call before it knew the Service.
         Kind::Outside => Some(directory.resolve(&to.address?.to_string(), "")?),
         _ => return None,

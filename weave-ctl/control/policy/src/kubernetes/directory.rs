@@ -1,5 +1,6 @@
-//! Services and nodes, for the commands that explain traffic. No rule depends on a Service.
+//! Services and nodes, for the commands that explain traffic, and for the rules of [`super::node_ports`].
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +12,25 @@ use crate::workload::Port;
 pub struct Directory {
     pub services: Vec<Service>,
     pub nodes: Vec<Node>,
+    #[serde(default)]
+    pub node_ports: Vec<NodePort>,
+    /// Names of the nodes of pods, by the pods' addresses.
+    #[serde(skip)]
+    pub placement: BTreeMap<IpAddr, String>,
+}
+
+/// Port at which nodes pass connections on: the NodePort of a Service, or the `hostPort` of a pod.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NodePort {
+    /// Addresses that have the port; `None` for those of all nodes.
+    pub addresses: Option<Vec<IpAddr>>,
+    pub port: Port,
+    /// Destinations after translation.
+    pub backends: Vec<SocketAddr>,
+    /// Destinations that are not ready, but may get connections at any moment.
+    pub unready: Vec<SocketAddr>,
+    /// Whether a node uses only its own backends for clients from elsewhere, and does not masquerade these.
+    pub is_local: bool,
 }
 
 /// Service, with the endpoints that are ready.
@@ -71,6 +91,15 @@ impl Directory {
             [name, namespace] | [name, namespace, "svc", ..] => self.service(namespace, name),
             _ => None,
         }
+    }
+
+    /// Returns the NodePorts and host ports that take connections to an address and port.
+    pub fn node_ports_at(&self, address: IpAddr, port: Port) -> impl Iterator<Item = &NodePort> {
+        let same_port = self.node_ports.iter().filter(move |one| one.port == port);
+        same_port.filter(move |one| match &one.addresses {
+            Some(addresses) => addresses.contains(&address),
+            None => self.node(address).is_some(),
+        })
     }
 
     /// Returns the node that has an address, and the address by which an `ipBlock` names it best.

@@ -45,6 +45,20 @@ pub(super) struct Pod {
     /// Whether the pod is being deleted, so that another may have its addresses already.
     #[serde(default)]
     pub(super) is_ending: bool,
+    /// Name of its node; empty until it is scheduled.
+    #[serde(default)]
+    pub(super) node: String,
+    #[serde(default)]
+    pub(super) host_ports: Vec<HostPort>,
+}
+
+#[derive(PartialEq, Serialize, Deserialize)]
+pub(super) struct HostPort {
+    /// `None` for all addresses of the node.
+    pub(super) address: Option<IpAddr>,
+    pub(super) port: Port,
+    /// Port of the pod.
+    pub(super) target: u16,
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -55,6 +69,8 @@ pub(super) struct Service {
     pub(super) external: Vec<IpAddr>,
     /// Name, port and node port.
     pub(super) ports: Vec<(String, Port, Option<u16>)>,
+    /// Whether its `externalTrafficPolicy` is `Local`.
+    pub(super) is_local: bool,
 }
 
 /// EndpointSlice.
@@ -65,6 +81,8 @@ pub(super) struct Slice {
     pub(super) ports: BTreeMap<String, u16>,
     /// Addresses that are ready for connections.
     pub(super) ready: Vec<IpAddr>,
+    /// Addresses that are starting or ending.
+    pub(super) unready: Vec<IpAddr>,
 }
 
 impl Object {
@@ -107,15 +125,13 @@ fn pod(value: &Value) -> Option<Pod> {
         return None;
     }
     let containers = items(&spec["containers"]).chain(items(&spec["initContainers"]));
+    let ports = Vec::from_iter(containers.flat_map(|container| items(&container["ports"])));
     let named = |item: &Value| Some((item["name"].as_str()?.to_owned(), port(item, "containerPort")?));
     let workload = Workload {
         name: text(&metadata["name"]),
         namespace: text(&metadata["namespace"]),
         labels: labels(value),
-        ports: containers
-            .flat_map(|container| items(&container["ports"]))
-            .filter_map(named)
-            .collect(),
+        ports: ports.iter().copied().filter_map(named).collect(),
         ..Workload::default()
     };
     // The API server has only a mirror of a static pod, with another UID.
@@ -128,6 +144,17 @@ fn pod(value: &Value) -> Option<Pod> {
         is_ending: metadata["deletionTimestamp"].is_string(),
         created: text(&metadata["creationTimestamp"]),
         addresses: addresses(listed.chain([&status["podIP"]])),
+        node: text(&spec["nodeName"]),
+        host_ports: ports.into_iter().filter_map(host_port).collect(),
+    })
+}
+
+fn host_port(item: &Value) -> Option<HostPort> {
+    let address = text(&item["hostIP"]).parse::<IpAddr>().ok();
+    Some(HostPort {
+        port: port(item, "hostPort")?,
+        target: number(&item["containerPort"])?,
+        address: address.filter(|address| !address.is_unspecified()),
     })
 }
 
@@ -150,6 +177,7 @@ fn service(value: &Value) -> Service {
     Service {
         addresses: addresses(items(&spec["clusterIPs"]).chain([&spec["clusterIP"]])),
         external: addresses(items(&spec["externalIPs"]).chain(balancers.map(|item| &item["ip"]))),
+        is_local: spec["externalTrafficPolicy"] == "Local",
         ports: if is_proxied {
             ports.collect()
         } else {
@@ -160,13 +188,15 @@ fn service(value: &Value) -> Service {
 
 fn slice(value: &Value) -> Slice {
     let endpoint = |item: &Value| item["addresses"][0].as_str()?.parse().ok();
-    let ready = items(&value["endpoints"]).filter(|item| item["conditions"]["ready"] != false);
+    let (ready, unready): (Vec<_>, Vec<_>) =
+        items(&value["endpoints"]).partition(|item| item["conditions"]["ready"] != false);
     Slice {
         service: text(&value["metadata"]["labels"]["kubernetes.io/service-name"]),
         ports: items(&value["ports"])
             .filter_map(|item| Some((text(&item["name"]), number(&item["port"])?)))
             .collect(),
-        ready: ready.filter_map(endpoint).collect(),
+        ready: ready.into_iter().filter_map(endpoint).collect(),
+        unready: unready.into_iter().filter_map(endpoint).collect(),
     }
 }
 

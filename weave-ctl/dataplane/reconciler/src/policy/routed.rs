@@ -5,12 +5,14 @@ use std::sync::Arc;
 use tokio::task::block_in_place;
 use weave_linux::firewall::policy_table;
 use weave_linux::{NetError, Netns};
+use weave_policy::kubernetes::node_ports;
 use weave_policy::netfilter;
 use weave_policy::world::World;
 
 /// Table of nftables as it is installed.
 #[derive(Default)]
 pub(super) struct RoutedRules {
+    is_kubernetes: bool,
     /// Chains, empty for no table; `None` if the kernel's state is unknown.
     chains: Option<String>,
     /// Rules as the kernel listed them after their installation.
@@ -18,13 +20,25 @@ pub(super) struct RoutedRules {
 }
 
 impl RoutedRules {
+    pub(super) fn new(is_kubernetes: bool) -> Self {
+        Self {
+            is_kubernetes,
+            ..Self::default()
+        }
+    }
+
     /// Installs the rules of a snapshot for the bridge with this name, or removes them.
     pub(super) async fn apply(
         &mut self,
         ns: &Netns,
         wanted: Option<(&Arc<World>, &str)>,
     ) -> Result<(), NetError> {
-        let chains = wanted.and_then(|(world, bridge)| block_in_place(|| netfilter::chains(world, bridge)));
+        let write = if self.is_kubernetes {
+            node_ports::chains
+        } else {
+            netfilter::chains
+        };
+        let chains = wanted.and_then(|(world, bridge)| block_in_place(|| write(world, bridge)));
         if self.chains.as_deref() != Some(chains.as_deref().unwrap_or_default()) {
             policy_table::apply(ns, chains.as_deref()).await?;
             self.listed = policy_table::list(ns).await;

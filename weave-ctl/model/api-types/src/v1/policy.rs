@@ -218,8 +218,6 @@ pub struct ConnectionVerdict {
     pub sides: Vec<Side>,
     /// Whether the destination is a Kubernetes Service with several backends, each of which has its own verdict.
     pub has_several_backends: bool,
-    /// Whether the destination is a Kubernetes node, which may masquerade the client.
-    pub may_be_node_port: bool,
     /// Reasons why the rules may not be in force everywhere, for people.
     pub warnings: Vec<String>,
 }

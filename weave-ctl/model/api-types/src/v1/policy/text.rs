@@ -189,13 +189,6 @@ impl fmt::Display for ConnectionVerdict {
                 "  Each connection to a Service is judged by the backend that it gets, so the others may work."
             )?;
         }
-        if self.may_be_node_port {
-            writeln!(
-                f,
-                "  If this is a NodePort or a hostPort, the result may differ: kube-proxy or portmap masquerades the client, so the\n  \
-                 backend must allow that node. A client on another node must be allowed to reach that node."
-            )?;
-        }
         Ok(())
     }
 }

@@ -1,0 +1,223 @@
+//! Rules in nftables that keep a pod from hiding behind the address of a node (control.md 6.6).
+//!
+//! A connection that the pod's own node translates keeps its source, so the BPF programs judge it like any other. One that
+//! another node translates has to be masqueraded. Only the pod's node knows its sender then, so that node applies the
+//! `Deny` rules between the pod and all backends of the port.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use super::directory::NodePort;
+use crate::Direction;
+use crate::document::{Action, Rule, Tier, join};
+use crate::netfilter::family;
+use crate::rules::{Decision, PlacedRule, RuleSet};
+use crate::selector::Match;
+use crate::workload::{Port, has_ports};
+use crate::world::World;
+
+/// Default range of NodePorts. Another node may serve any of them before this one has heard of the Service.
+const RANGE: RangeInclusive<u16> = 30000..=32767;
+
+/// Reason why a pod must not use a port of another node.
+pub(crate) enum Obstacle {
+    /// The backends are unknown, so one may be denied.
+    UnknownBackends,
+    /// A `Deny` rule of this direction applies to the connection to a backend.
+    Denied(Direction, IpAddr, Port),
+}
+
+/// Evaluator of `Deny` rules, which collects the rules of each pod once.
+pub(crate) struct Denials<'a> {
+    world: &'a World,
+    sets: BTreeMap<(IpAddr, Direction), RuleSet<'a>>,
+}
+
+impl<'a> Denials<'a> {
+    pub(crate) fn new(world: &'a World) -> Self {
+        Self {
+            world,
+            sets: BTreeMap::new(),
+        }
+    }
+
+    /// Returns what keeps `client` from an address and port of another node, as the rules of [`chains`] do.
+    pub(crate) fn obstacle_at(&mut self, client: IpAddr, node: IpAddr, port: Port) -> Option<Obstacle> {
+        if !self.restricts(client) {
+            return None;
+        }
+        let mut known = self.world.directory.node_ports_at(node, port).peekable();
+        if known.peek().is_none() && is_in_range(port) {
+            return Some(Obstacle::UnknownBackends);
+        }
+        known.find_map(|one| self.obstacle(client, one))
+    }
+
+    /// Returns whether an enforced `Deny` rule may apply to connections from a pod.
+    fn restricts(&self, client: IpAddr) -> bool {
+        let world = self.world;
+        let Some(workload) = world.workload(client) else {
+            return false;
+        };
+        let remote = world.remote(client);
+        let applies = |placed: PlacedRule<'_>| match placed.direction {
+            Direction::Egress => world.is_subject(placed.document, workload),
+            Direction::Ingress => {
+                let peers = &placed.rule.peers;
+                peers.is_empty() || peers.iter().any(|peer| world.matches(peer, &remote) != Match::No)
+            }
+        };
+        let enforced = world.policies().filter(|document| !document.is_audit);
+        let sections = enforced
+            .flat_map(|document| Direction::BOTH.map(|direction| PlacedRule::all(document, direction)));
+        sections
+            .flatten()
+            .filter(|placed| is_deny(placed.rule))
+            .any(applies)
+    }
+
+    fn obstacle(&mut self, client: IpAddr, node_port: &NodePort) -> Option<Obstacle> {
+        if node_port.backends.is_empty() && node_port.unready.is_empty() {
+            return Some(Obstacle::UnknownBackends);
+        }
+        let all = node_port.backends.iter().chain(&node_port.unready);
+        for backend in all.filter(|one| one.is_ipv4() == client.is_ipv4() && one.ip() != client) {
+            let server = backend.ip();
+            let port = Port {
+                number: backend.port(),
+                ..node_port.port
+            };
+            if self.is_passed_on(server, port) {
+                return Some(Obstacle::UnknownBackends);
+            }
+            for (direction, ends) in [
+                (Direction::Egress, [client, server]),
+                (Direction::Ingress, [server, client]),
+            ] {
+                if self.denies(direction, ends, port) {
+                    return Some(Obstacle::Denied(direction, server, port));
+                }
+            }
+        }
+        None
+    }
+
+    /// Returns whether a backend may be yet another port at which a node translates.
+    fn is_passed_on(&self, server: IpAddr, port: Port) -> bool {
+        let mut known = self.world.directory.node_ports_at(server, port);
+        self.world.nodes.contains_key(&server) && (is_in_range(port) || known.next().is_some())
+    }
+
+    fn denies(&mut self, direction: Direction, [own, other]: [IpAddr; 2], port: Port) -> bool {
+        let world = self.world;
+        let Some(workload) = world.workload(own) else {
+            return false;
+        };
+        let collect = || RuleSet::for_forwarding(world, workload, direction);
+        let set = self.sets.entry((own, direction)).or_insert_with(collect);
+        matches!(set.decide(other, port), Decision::Denied(position) if is_deny(set.rules[position].rule))
+    }
+
+    /// Returns the rules for the packets of a restricted pod to other nodes.
+    fn rules(&mut self, client: IpAddr) -> String {
+        let ip = family(client.into());
+        // `goto` sorts before `return`, so a denial wins.
+        let mut sets = BTreeMap::<(&str, String), BTreeSet<String>>::new();
+        for one in &self.world.directory.node_ports {
+            let verdict = self.obstacle(client, one).map_or("return", |_| "goto denied");
+            let mut add = |key, element| sets.entry((verdict, key)).or_default().insert(element);
+            let port = format!("{} . {}", one.port.protocol, one.port.number);
+            let Some(addresses) = &one.addresses else {
+                add(String::new(), port);
+                continue;
+            };
+            for address in addresses.iter().filter(|node| node.is_ipv4() == client.is_ipv4()) {
+                add(format!("{ip} daddr . "), format!("{address} . {port}"));
+            }
+        }
+        let mut text = String::new();
+        for ((verdict, key), elements) in sets {
+            let _ = writeln!(
+                text,
+                "{key}meta l4proto . th dport {{ {} }} {verdict}",
+                join(elements, ", ")
+            );
+        }
+        let (first, last) = RANGE.into_inner();
+        format!("{text}meta l4proto {{ tcp, udp, sctp }} th dport {first}-{last} goto denied\n")
+    }
+}
+
+/// Returns whether a rule is a written `Deny`, as opposed to the isolation by a NetworkPolicy.
+fn is_deny(rule: &Rule) -> bool {
+    rule.action == Action::Deny && rule.tier != Tier::Isolation
+}
+
+fn is_in_range(port: Port) -> bool {
+    has_ports(port.protocol) && RANGE.contains(&port.number)
+}
+
+/// Returns the chains of an `inet` table; `None` if no policy exists.
+#[must_use]
+pub fn chains(world: &World, bridge: &str) -> Option<String> {
+    world.policies().next()?;
+    let pods = Vec::from_iter(world.ports.values().flat_map(|port| &port.addresses).copied());
+    Some(own_node(&pods, bridge) + &other_nodes(world, &pods))
+}
+
+/// Returns the chain that keeps the source of the connections that this node translates for its pods. Their replies
+/// cross this node's bridge anyway, unless a pod connects to itself.
+fn own_node(pods: &[IpAddr], bridge: &str) -> String {
+    // The first chain that translates wins; those of kube-proxy and portmap have the priority 100.
+    let mut text = format!(
+        "chain keep_source {{\ntype nat hook postrouting priority 90; policy accept;\n\
+         oifname != \"{bridge}\" return\nct status & dnat == 0 return\n"
+    );
+    for pod in pods {
+        let ip = family((*pod).into());
+        // Their mark would otherwise have the tunnel's packet masqueraded.
+        let _ = writeln!(
+            text,
+            "{ip} saddr {pod} {ip} daddr != {pod} meta mark set 0 snat {ip} to {pod}"
+        );
+    }
+    text + "}\n"
+}
+
+/// Returns the chains that close ports of other nodes to the pods that a `Deny` rule restricts.
+fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
+    let mut denials = Denials::new(world);
+    let mut groups = BTreeMap::<_, Vec<IpAddr>>::new();
+    for &pod in pods {
+        if denials.restricts(pod) {
+            let key = (family(pod.into()), denials.rules(pod));
+            groups.entry(key).or_default().push(pod);
+        }
+    }
+    let mut text = String::new();
+    let mut jumps = String::new();
+    for (number, ((ip, rules), clients)) in groups.into_iter().enumerate() {
+        let is_other = |node: &&IpAddr| family((**node).into()) == ip && !world.host.contains(node);
+        let nodes = join(world.nodes.keys().filter(is_other), ", ");
+        if !nodes.is_empty() {
+            let clients = join(clients, ", ");
+            let _ = writeln!(text, "chain pods{number} {{\n{rules}}}");
+            let _ = writeln!(
+                jumps,
+                "{ip} saddr {{ {clients} }} {ip} daddr {{ {nodes} }} goto pods{number}"
+            );
+        }
+    }
+    if jumps.is_empty() {
+        return text;
+    }
+    // Replies to masqueraded clients go to any port of a node, so only requests are judged.
+    format!(
+        "chain denied {{\nct state established meta l4proto tcp reject with tcp reset\ncounter drop\n}}\n\
+         {text}chain requests {{\n{jumps}}}\n\
+         chain forward {{\ntype filter hook forward priority 10; policy accept;\n\
+         ct direction original goto requests\ntcp flags & (syn | ack) == syn goto requests\n}}\n"
+    )
+}
