@@ -1,19 +1,22 @@
 //! Network policies from the API server, for direct connections and for those through a Service.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weave_tests::kubernetes::{
-    Cluster, Pod, contrib, eventually, network_policy, pod_spec, request_tcp, request_udp,
+    Cluster, PORT, Pod, contrib, eventually, network_policy, pod_spec, request_tcp, request_udp,
 };
+use weave_tests::lab::netns;
 
 use super::tools::Workstation;
 use super::{ATTEMPT, reach, service, step, with_cluster};
 
 /// Time without an answer after which a connection counts as blocked.
-const SILENCE: Duration = Duration::from_millis(300);
+pub const SILENCE: Duration = Duration::from_millis(300);
+/// Port of the kubelet's API.
+pub const KUBELET: u16 = 10250;
 
 /// Pod that answers at its own address and at that of a Service.
 struct Server {
@@ -60,6 +63,45 @@ pub fn check_blocked(client: &Pod, to: SocketAddr) -> Result<()> {
         client.name
     );
     Ok(())
+}
+
+/// Opens a TCP connection from a pod to any server.
+pub fn connect(client: &Pod, to: SocketAddr, limit: Duration) -> Result<TcpStream> {
+    netns::inside(&client.netns, || Ok(TcpStream::connect_timeout(&to, limit)?))
+}
+
+/// Checks that a pod without any allowed traffic cannot connect to its node, but still answers it.
+fn check_own_node(cluster: &Cluster) -> Result<()> {
+    let node = cluster.lab().host(2)?;
+    let kubelet = SocketAddr::new(node.address(), KUBELET);
+    let mut spec = pod_spec("closed", "h2");
+    spec["spec"]["containers"][0]["readinessProbe"] =
+        json!({"tcpSocket": {"port": PORT}, "periodSeconds": 1});
+    let [pod] = cluster.run_pods([spec])?;
+    eventually("the kubelet", || connect(&pod, kubelet, ATTEMPT))?;
+    let mut spec = pods("name", "closed");
+    spec["policyTypes"] = json!(["Ingress", "Egress"]);
+    cluster.apply(&[network_policy("closed", spec)])?;
+    eventually("the policy", || {
+        ensure!(
+            connect(&pod, kubelet, SILENCE).is_err(),
+            "the pod reaches its kubelet"
+        );
+        let check = node.weave(&["policy", "check", &pod.name, &kubelet.to_string()])?;
+        ensure!(check.stdout.starts_with("denied"), "{check}");
+        Ok(())
+    })?;
+    // The server starts only now, so the probe that makes the pod ready has met the policy.
+    pod.serve()?;
+    let bridge = reach(node.netns(), pod.address(), &pod)?;
+    request_udp(node.netns(), pod.address(), 1, ATTEMPT)?;
+    ensure!(
+        connect(&pod, (bridge, KUBELET).into(), SILENCE).is_err(),
+        "the pod reaches its kubelet at {bridge}"
+    );
+    cluster
+        .kubectl("wait --for=condition=Ready --timeout=2m pod/closed")
+        .map(drop)
 }
 
 /// Returns a selector of the pods with a label.
@@ -135,9 +177,12 @@ fn policies_apply_to_pods_and_services() {
         let workstation = step("install kubectl weave", || Workstation::new(cluster))?;
         step("its role only reads", || workstation.check_only_reads())?;
         step("ping follows Services", || workstation.check_ping(&far, &web.pod))?;
+        step("domainNames is refused", || workstation.check_domain_names())?;
         step("a suggestion keeps what was seen", || {
-            let [operator] = cluster.run_pods([pod_spec("operator", "h2")])?;
-            workstation.check_suggestion(&operator, &web.pod, &db.pod)
+            workstation.check_suggestion(&web.pod, &db.pod)
+        })?;
+        step("egress rules hold for a pod's own node", || {
+            check_own_node(cluster)
         })
     });
 }

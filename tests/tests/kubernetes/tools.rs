@@ -1,16 +1,16 @@
 //! `kubectl weave`, with the reader's role: `ping` and `policy suggest` agree with the wire.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::fs::symlink;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use weave_tests::kubernetes::{Cluster, Pod, contrib, eventually};
-use weave_tests::lab::netns;
+use weave_tests::kubernetes::{Cluster, Pod, contrib, eventually, pod_spec};
 use weave_tests::process::{self, LIMIT};
 
-use super::policy::check_blocked;
-use super::{ATTEMPT, reach, service};
+use super::policy::{KUBELET, SILENCE, admin_policy, check_blocked, connect};
+use super::traffic::HOST_PORT;
+use super::{ATTEMPT, service};
 
 /// Shell with the plugin on its path, whose kubectl has only the role `weave-reader`.
 pub(super) struct Workstation<'a> {
@@ -84,21 +84,63 @@ impl<'a> Workstation<'a> {
         Ok(())
     }
 
-    /// Lets `client` use the API server and the Service of `web`, but not `db`, and enforces the suggestion.
-    pub(super) fn check_suggestion(&self, client: &Pod, web: &Pod, db: &Pod) -> Result<()> {
+    /// A document with `domainNames` is named by `policy list` and by `doctor`.
+    pub(super) fn check_domain_names(&self) -> Result<()> {
+        let rule = json!({"action": "Accept", "to": [{"domainNames": ["example.org"]}]});
+        let policy = admin_policy(json!({"subject": {"namespaces": {}}, "egress": [rule]}));
+        self.cluster.apply(&[policy])?;
+        for command in ["policy list", "doctor"] {
+            self.expect(
+                &format!("kubectl weave {command} 2>&1"),
+                "admin: domainNames",
+            )?;
+        }
+        self.cluster
+            .kubectl("delete clusternetworkpolicies --all")
+            .map(drop)
+    }
+
+    /// Lets new pods use the API server, the Service of `web` and ports of a node, but not `db`, and enforces the
+    /// suggestion. `resident` runs on the API server's node.
+    pub(super) fn check_suggestion(&self, web: &Pod, db: &Pod) -> Result<()> {
+        let mut shop = pod_spec("shop", "h2");
+        shop["spec"]["containers"][0]["ports"][0]["hostPort"] = HOST_PORT.into();
+        let specs = [pod_spec("operator", "h2"), pod_spec("resident", "h1"), shop];
+        let [client, resident, shop] = &self.cluster.run_pods(specs)?;
+        shop.serve()?;
+        service(self.cluster, &shop.name, json!({"type": "NodePort"}))?;
+        let node_port = self
+            .cluster
+            .kubectl("get service/shop --output=jsonpath={.spec.ports[0].nodePort}")?;
+        let at = |node, port| anyhow::Ok(SocketAddr::new(self.cluster.lab().host(node)?.address(), port));
         let api = self
             .cluster
             .kubectl("get service/kubernetes --output=jsonpath={.spec.clusterIP}")?;
         let api = SocketAddr::new(api.parse()?, 443);
         let to_web = service(self.cluster, &web.name, json!({}))?;
-        let use_both = || {
-            reach(&client.netns, to_web, web)?;
-            let connect = || Ok(TcpStream::connect_timeout(&api, ATTEMPT)?);
-            eventually("the API server", || netns::inside(&client.netns, connect))
+        let seen = [
+            (client, to_web),
+            (client, at(2, KUBELET)?),
+            (client, at(2, HOST_PORT)?),
+            (resident, at(2, node_port.parse()?)?),
+            (resident, api),
+            (client, api),
+        ];
+        let use_all = || {
+            seen.iter().try_for_each(|(from, to)| {
+                eventually(&format!("{} to reach {to}", from.name), || {
+                    connect(from, *to, ATTEMPT)
+                })
+                .map(drop)
+            })
         };
-        use_both()?;
-        let flows = format!("kubectl weave flows {}", client.name);
-        self.expect(&flows, "Service default/kubernetes")?;
+        use_all()?;
+        for pod in [client, resident] {
+            self.expect(
+                &format!("kubectl weave flows {}", pod.name),
+                "Service default/kubernetes",
+            )?;
+        }
         let text = self.expect("kubectl weave policy suggest default", "port: 6443")?;
         ensure!(
             !text.contains(&api.ip().to_string()) && !text.contains("weave policy apply"),
@@ -123,6 +165,18 @@ impl<'a> Workstation<'a> {
         )?;
         follow_advice()?;
         eventually("the suggestion to apply", || check_blocked(client, db.address()))?;
-        use_both().map(drop)
+        let unseen = [
+            (client, at(1, KUBELET)?),
+            (resident, to_web),
+            (resident, at(1, KUBELET)?),
+            (shop, api),
+        ];
+        for (from, to) in unseen {
+            eventually("the suggestion to apply", || {
+                ensure!(connect(from, to, SILENCE).is_err(), "{} reaches {to}", from.name);
+                Ok(())
+            })?;
+        }
+        use_all()
     }
 }

@@ -23,6 +23,9 @@ use objects::{Object, Pod, Slice};
 /// Annotation in which each node lists the addresses of its bridge, separated by commas.
 pub const BRIDGE_ANNOTATION: &str = "weave.works/bridge-addresses";
 
+const NO_DOMAIN_NAMES: &str = "domainNames is not supported in Kubernetes: it allows nothing, and a Deny or Pass rule \
+                               with it denies every destination; use networks instead";
+
 /// Type of object that has to be watched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Kind {
@@ -177,9 +180,13 @@ impl Cluster {
         std::mem::take(&mut self.changes).into_iter().map(saved).collect()
     }
 
-    /// Returns a line for each object that could not be read.
+    /// Returns a line for each object that could not be read, or only in part.
     pub fn problems(&self) -> impl Iterator<Item = String> {
-        self.problems.values().cloned()
+        let with_names = self
+            .documents()
+            .filter(|document| objects::has_domain_names(document));
+        let refused = with_names.map(|document| format!("{}: {NO_DOMAIN_NAMES}", document.id));
+        self.problems.values().cloned().chain(refused)
     }
 
     /// Returns policies, then namespaces. Their kinds come first in [`Kind`], so the search ends at the first other

@@ -105,6 +105,13 @@ impl Object {
     }
 }
 
+/// Returns whether a document names destinations by DNS. weave does not see the queries of pods.
+pub(super) fn has_domain_names(document: &Document) -> bool {
+    let rules = items(&document.source["spec"]["egress"]);
+    let mut peers = rules.flat_map(|rule| items(&rule["to"]));
+    peers.any(|peer| !peer["domainNames"].is_null())
+}
+
 fn node(value: &Value) -> Object {
     let listed = || items(&value["status"]["addresses"]);
     let bridge = text(&value["metadata"]["annotations"][BRIDGE_ANNOTATION]);
