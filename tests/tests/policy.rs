@@ -3,11 +3,14 @@
 mod attacks;
 mod cases;
 mod commands;
+mod exits;
 mod images;
 mod life;
+mod outside;
 mod plugin;
 mod pods;
 mod programs;
 mod replies;
 mod routed;
+mod sandbox;
 mod sidecars;

@@ -89,12 +89,12 @@ enum Action {
     },
     /// Check whether a connection is allowed, and by which rule; the exit status is 2 if it is denied
     #[command(
-        after_help = "Examples:\n  weave policy check web db:5432\n  weave policy check shop/web 10.0.0.53:53/udp\n  weave policy check web db:icmp"
+        after_help = "Examples:\n  weave policy check web db:5432\n  weave policy check shop/web 10.0.0.53:53/udp\n  weave policy check web example.org:443\n  weave policy check web db:icmp"
     )]
     Check {
         /// Source: a container, service, host or address, as in 'weave ping'
         from: String,
-        /// Destination, named in the same way, and its port
+        /// Destination, named in the same way or by a domain name, and its port
         #[arg(value_name = "TO:PORT[/udp]", value_parser = destination)]
         to: (String, Port),
         #[command(flatten)]
@@ -203,15 +203,10 @@ fn list_text(list: &PolicyList, width: usize) -> String {
 }
 
 /// Prints the verdicts on connections, and fails if any is denied.
-async fn check(client: &Client, connections: Vec<(String, String, Port)>, format: Format) -> Outcome {
+async fn check(client: &Client, connections: Vec<CheckConnection>, format: Format) -> Outcome {
     let mut verdicts = Vec::new();
     let mut warnings = BTreeSet::new();
-    for (from, to, port) in connections {
-        let request = CheckConnection {
-            from,
-            to,
-            port: port.into(),
-        };
+    for request in connections {
         let verdict = ask(client, &request).await?;
         warnings.extend(verdict.warnings.iter().cloned());
         verdicts.push(verdict);

@@ -90,10 +90,7 @@ impl<'a> Workstation<'a> {
         let policy = admin_policy(json!({"subject": {"namespaces": {}}, "egress": [rule]}));
         self.cluster.apply(&[policy])?;
         for command in ["policy list", "doctor"] {
-            self.expect(
-                &format!("kubectl weave {command} 2>&1"),
-                "admin: domainNames",
-            )?;
+            self.expect(&format!("kubectl weave {command} 2>&1"), "admin: domainNames")?;
         }
         self.cluster
             .kubectl("delete clusternetworkpolicies --all")

@@ -22,7 +22,7 @@ use crate::{Env, Failure, Outcome, note, out, try_out};
     Examples:\n  weave flows\n  weave flows --denied --since 10m\n  weave flows -f shop/db"
 )]
 pub(crate) struct FlowsArgs {
-    /// Show only flows to or from this container, service, NAMESPACE/, address or host
+    /// Show only flows to or from this container, service, NAMESPACE/, domain name, address or host
     name: Option<String>,
     /// Show only flows that network policy denies
     #[arg(long)]
@@ -217,7 +217,7 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
     let ends = aggregates
         .iter()
         .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
-    let ended = ends.filter(|end| !end.selector.is_empty());
+    let ended = ends.filter(|end| end.kind == Kind::Container && !end.namespace.is_empty());
     let running = Vec::from_iter(view.containers().map(|one| &one.end));
     let subjects = Vec::from_iter(running.iter().copied().chain(ended).filter(is_wanted));
     if subjects.is_empty() {
@@ -233,7 +233,16 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
     let (skipped, subjects): (Vec<_>, Vec<_>) = subjects.into_iter().partition(is_unseen);
     let server = |address: &SocketAddr| Some((&view.holder(address.ip())?.end, address.port()));
     let exported = view.hosts.iter().flat_map(|host| &host.exported);
-    let exported = Vec::from_iter(exported.filter_map(server));
+    let mut exported = Vec::from_iter(exported.filter_map(server));
+    // The clients of a published port change, and docker-proxy hides them.
+    let is_used = |(server, port): &(&End, u16)| {
+        let mut all = aggregates
+            .iter()
+            .filter(|one| !one.denied && one.answered && !one.is_only_probed());
+        all.any(|one| one.from.kind != Kind::Container && one.to == **server && one.port.number == *port)
+    };
+    let published = view.hosts.iter().flat_map(|host| &host.published);
+    exported.extend(published.filter_map(server).filter(is_used));
     let mut found = weave_inspect::suggest::suggest(&subjects, &running, &aggregates, &exported)
         .map_err(Failure::error)?;
     found.warnings.extend(untranslated);
@@ -270,6 +279,11 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
         } else {
             APPLY
         };
+        for (service, value) in &found.labels {
+            comment += &format!(
+                "  To restrict only the egress of {service}, give it this label instead:\n    weave.egress={value}\n"
+            );
+        }
         comment.extend(
             found
                 .warnings

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use weave_api_types::v1::policy::CheckConnection;
 use weave_client::within;
 use weave_inspect::messages::{ClusterView, Container, Wanted};
 use weave_inspect::resolve::Unresolved;
@@ -81,7 +82,7 @@ impl<'a> Resolver<'a> {
         from: &str,
         to: &str,
         port: Port,
-    ) -> Result<Vec<(String, String, Port)>, Failure> {
+    ) -> Result<Vec<CheckConnection>, Failure> {
         let clients = self.resolve(from, None).await?;
         let near = clients.first().map(|client| client.end.namespace.as_str());
         let servers = match self.call(to, near, port).await? {
@@ -103,12 +104,11 @@ impl<'a> Resolver<'a> {
         };
         let ends = pairs(&clients, &servers)
             .into_iter()
-            .map(|(client, (server, port))| {
-                (
-                    choose(&client.facing(server).addresses, &server.addresses, from),
-                    choose(&server.facing(client).addresses, &client.addresses, to),
-                    *port,
-                )
+            .map(|(client, (server, port))| CheckConnection {
+                from: choose(&client.facing(server).addresses, &server.addresses, from),
+                to: choose(&server.facing(client).addresses, &client.addresses, to),
+                names: server.lookup_names(to),
+                port: (*port).into(),
             });
         Ok(ends.collect())
     }

@@ -27,12 +27,12 @@ const CONCURRENCY: usize = 4;
     after_help = "Sends real packets from the container's network namespace, on whichever host it runs, and tests every replica \
     of a service. Between two hosts, it checks the path that their containers use.\n\n\
     Exit status:\n  0  every connection works\n  1  a connection could not be tested\n  2  a connection does not work\n\n\
-    Examples:\n  weave ping host2\n  weave ping web db:5432\n  weave ping shop/web dns:53/udp\n  weave ping web 10.32.0.7"
+    Examples:\n  weave ping host2\n  weave ping web db:5432\n  weave ping shop/web dns:53/udp\n  weave ping web example.org:443\n  weave ping web 10.32.0.7"
 )]
 pub(crate) struct PingArgs {
     /// Source: a container, service or host [default: this host]
     from: Option<String>,
-    /// Destination: a container, service, Kubernetes Service, host or address; without a port, ICMP echo is used
+    /// Destination: a container, service, Kubernetes Service, host, domain name or address; without a port, ICMP echo is used
     #[arg(value_name = "TO[:PORT[/udp]]", value_parser = destination)]
     to: (String, Port),
     #[command(flatten)]

@@ -161,16 +161,23 @@ impl Containers {
     /// Returns an address by which network policy knows an asker: its source address, or its first one on a weave network.
     #[must_use]
     pub fn address_of(&self, asker: Asker) -> Option<IpAddr> {
-        if let Asker::Address(address) = asker {
-            return Some(address);
+        match asker {
+            Asker::Address(address) => Some(address),
+            _ => self.weave_address_of(asker),
         }
-        let container = self.find(asker)?;
-        let on_weave = container
-            .networks
-            .iter()
-            .filter(|one| one.is_weave)
-            .flat_map(|one| &one.addresses);
-        container.attached.iter().chain(on_weave).next().copied()
+    }
+
+    /// Returns the first weave address of the container that asks, whichever address it asks from.
+    #[must_use]
+    pub fn weave_address_of(&self, asker: Asker) -> Option<IpAddr> {
+        self.parts(self.find(asker)?).into_iter().find_map(|part| {
+            let on_weave = part
+                .networks
+                .iter()
+                .filter(|one| one.is_weave)
+                .flat_map(|one| &one.addresses);
+            part.attached.iter().chain(on_weave).next().copied()
+        })
     }
 
     /// Returns the search list of an asker, if that is known.
@@ -178,6 +185,20 @@ impl Containers {
     pub fn search_list(&self, asker: Asker) -> Option<&SearchList> {
         let parts = self.parts(self.find(asker)?);
         parts.into_iter().find_map(|part| part.search.as_ref())
+    }
+
+    /// Returns the DNS servers that the user has chosen for an asker.
+    #[must_use]
+    pub fn nameservers(&self, asker: Asker) -> &[IpAddr] {
+        let parts = self
+            .find(asker)
+            .map(|container| self.parts(container))
+            .unwrap_or_default();
+        parts
+            .into_iter()
+            .map(|part| part.nameservers.as_slice())
+            .find(|all| !all.is_empty())
+            .unwrap_or_default()
     }
 
     /// Returns all descriptions of a container.

@@ -693,6 +693,11 @@ impl Policy {
             let addresses = port.addresses();
             world.set_holder(&addresses, holder.as_ref());
             world.set_unfiltered(&addresses, &self.others.unfiltered(&port.info));
+            if let Some((endpoint, address)) = port.endpoint.as_ref().zip(addresses.first()) {
+                world
+                    .published
+                    .extend(endpoint.published.iter().map(|published| (*published, *address)));
+            }
             let local = LocalPort {
                 workload: holder.map(|holder| holder.workload),
                 addresses,

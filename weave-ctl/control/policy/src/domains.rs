@@ -87,6 +87,12 @@ impl NameRules {
             .is_none_or(|listed| listed.iter().any(|pattern| pattern.matches(name)))
     }
 
+    /// Returns whether any rule has a name.
+    #[must_use]
+    pub fn has_names(&self) -> bool {
+        !self.named.is_empty()
+    }
+
     /// Returns whether any rule has this name.
     #[must_use]
     pub fn has(&self, name: &str) -> bool {
@@ -140,6 +146,26 @@ impl World {
     pub fn accepts(&self, resolution: &Resolution) -> bool {
         let remote = self.remote(resolution.address);
         resolution.is_local || is_public(resolution.address) && !remote.is_host && remote.workload.is_none()
+    }
+
+    /// Returns advice if a rule of the container at `own` has the name of a resolution, but does not apply to its address.
+    #[must_use]
+    pub fn private_address_hint(&self, own: IpAddr, resolution: &Resolution) -> Option<String> {
+        let Resolution { address, name, .. } = resolution;
+        let is_ignored = !self.accepts(resolution) && self.name_rules(self.workload(own)?)?.has(name);
+        is_ignored.then(|| {
+            format!(
+                "a rule names {name}, but names don't open private or local addresses: allow {address} too"
+            )
+        })
+    }
+
+    /// As [`Self::add_resolution`], for a lookup that the container would make before it connects.
+    pub fn assume_resolution(&mut self, own: IpAddr, resolution: &Resolution) {
+        for address in self.addresses_beside(own) {
+            self.add_resolution(address, resolution.clone());
+        }
+        self.assumed.insert(resolution.address);
     }
 
     /// Lets explanations take into account that the container with the address `own` has resolved a name.

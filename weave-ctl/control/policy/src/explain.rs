@@ -1,5 +1,6 @@
 //! Answers to `weave policy list`, `show` and `check`.
 
+mod interfaces;
 mod near_miss;
 mod node_port;
 mod separation;
@@ -97,7 +98,10 @@ pub struct Forwarded {
 }
 
 /// Returns the addresses of `NAME`, `NAMESPACE/NAME`, `netns:NAME` or an address.
-fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> {
+///
+/// # Errors
+/// Fails unless exactly one container has the name.
+pub fn addresses(world: &World, text: &str) -> Result<Vec<IpAddr>, PolicyError> {
     let bare = text.trim_start_matches('[').trim_end_matches(']');
     if let Ok(address) = bare.parse::<IpAddr>() {
         return Ok(vec![address.to_canonical()]);
@@ -265,14 +269,8 @@ pub fn check<E: From<PolicyError>>(
 ) -> Result<ConnectionVerdict, E> {
     let sources = addresses(world, from)?;
     let destinations = addresses(world, to)?;
-    let pairs = sources
-        .iter()
-        .flat_map(|source| destinations.iter().map(|destination| (*source, *destination)));
-    let pairs = pairs.filter(|(source, destination)| source.is_ipv4() == destination.is_ipv4());
-    let separation_of = |source, destination| separation::explain(world, networks, source, destination);
-    let pair = pairs.min_by_key(|(source, destination)| separation_of(*source, *destination).is_some());
-    let (source, destination) =
-        pair.ok_or_else(|| PolicyError::NoCommonFamily(from.to_owned(), to.to_owned()))?;
+    let (source, destination) = choose_ends(world, networks, &sources, &destinations)
+        .ok_or_else(|| PolicyError::NoCommonFamily(from.to_owned(), to.to_owned()))?;
     if port.protocol == ICMP && source.is_ipv6() {
         port.protocol = ICMPV6;
     }
@@ -317,7 +315,12 @@ pub fn check<E: From<PolicyError>>(
         }
     }
 
-    let separation = separation_of(source, destination);
+    if let Some(checks) = behind_published_port(world, [source, destination], port) {
+        sides.retain(|side| side.direction == Direction::Egress);
+        sides.extend(checks);
+    }
+
+    let separation = separation::explain(world, networks, source, destination);
     if separation.is_some() {
         sides.clear();
     }
@@ -351,7 +354,11 @@ pub fn check<E: From<PolicyError>>(
         let is_remote = ifindex.is_none() && world.workload(own).is_some();
         let is_translated = !is_direct || (backends.is_some() && direction == Direction::Egress);
         let mut enforced = action;
-        if is_direct && let Some(ifindex) = ifindex {
+        let is_assumed = direction == Direction::Egress && world.assumed.contains(&destination);
+        if is_direct
+            && !is_assumed
+            && let Some(ifindex) = ifindex
+        {
             let is_from_host = world.remote(source).is_host;
             enforced = kernel(&Probe {
                 ifindex,
@@ -381,11 +388,74 @@ pub fn check<E: From<PolicyError>>(
         from: name_of(world, source),
         to: name_of(world, destination),
         port: port.to_string(),
+        warnings: interfaces::warnings(world, [source, destination], separation.is_some()),
+        looked_up: None,
         separation,
         sides: verdicts,
         has_several_backends: backends.is_some_and(|all| all.len() > 1),
-        warnings: Vec::new(),
     })
+}
+
+/// Returns the addresses that a connection would most likely have; `None` if the ends have no family in common.
+fn choose_ends(
+    world: &World,
+    networks: &Networks,
+    sources: &[IpAddr],
+    destinations: &[IpAddr],
+) -> Option<(IpAddr, IpAddr)> {
+    let mut pairs = Vec::new();
+    for &source in sources {
+        for &destination in destinations {
+            pairs.push((source, destination));
+            if !world.holders.contains_key(&destination) && networks.at(destination).is_none() {
+                let others = interfaces::secondary_addresses(world, source);
+                pairs.extend(others.into_iter().map(|other| (other, destination)));
+            }
+        }
+    }
+    pairs.retain(|(source, destination)| source.is_ipv4() == destination.is_ipv4());
+    pairs.into_iter().min_by_key(|&(source, destination)| {
+        let is_separated = separation::explain(world, networks, source, destination).is_some();
+        (
+            is_separated,
+            interfaces::shared_bridge(world, [source, destination]).is_none(),
+        )
+    })
+}
+
+/// Returns the checks that follow the client's own if the destination is a published port.
+fn behind_published_port(world: &World, [source, frontend]: [IpAddr; 2], port: Port) -> Option<Vec<Check>> {
+    let (destination, port) = world.published_at(frontend, port)?;
+    let mut checks = Vec::new();
+    if !world.addresses_beside(destination).contains(&source) {
+        let direction = if world.admin_denies(source, destination, port) {
+            Direction::Egress
+        } else {
+            Direction::Ingress
+        };
+        checks.push(Check {
+            direction,
+            source,
+            destination,
+            port,
+            is_direct: false,
+        });
+    }
+    Some(checks)
+}
+
+/// As [`objection`], for the rules that a connection meets after it has left its client.
+#[must_use]
+pub fn later_objection(world: &World, [client, server]: [IpAddr; 2], port: Port) -> Option<Ruling> {
+    let Some(mut checks) = behind_published_port(world, [client, server], port) else {
+        return objection(world, Direction::Ingress, [server, client], port);
+    };
+    let check = checks.pop()?;
+    let ends = match check.direction {
+        Direction::Egress => [client, check.destination],
+        Direction::Ingress => [check.destination, client],
+    };
+    objection(world, check.direction, ends, check.port)
 }
 
 /// Returns the rule by which the container at `own` denies a connection with `other`, or would without audit mode, and the near

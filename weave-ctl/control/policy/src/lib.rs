@@ -58,6 +58,7 @@ mod image_tests;
 pub mod kubernetes;
 pub mod netfilter;
 mod parse;
+pub mod published;
 pub mod quarantine;
 pub mod records;
 pub mod rules;

@@ -50,6 +50,9 @@ pub struct Endpoint {
     /// Names of the container's interfaces on which no rule can be enforced (control.md 6.9).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unfiltered: Vec<String>,
+    /// Ports that Docker publishes for the container. Other hosts are not told.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub published: Vec<crate::published::PublishedPort>,
 }
 
 impl Endpoint {
@@ -62,6 +65,7 @@ impl Endpoint {
             addresses: Vec::new(),
             since: 0,
             unfiltered: Vec::new(),
+            published: Vec::new(),
         }
     }
 

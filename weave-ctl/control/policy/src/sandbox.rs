@@ -17,6 +17,9 @@ use crate::workload::Port;
 pub const LABEL: &str = "weave.egress";
 /// Maximum length of its value, in bytes.
 pub const MAX_LENGTH: usize = 8192;
+/// Reason for the refusal of a query, for people.
+pub const UNLISTED_NAME: &str =
+    "blocked by the label weave.egress: the name is not listed, so it does not resolve";
 
 /// Checks a value of the label.
 ///

@@ -15,6 +15,7 @@ use crate::Direction;
 use crate::block::Block;
 use crate::document::{Action, Document, NAME_LABEL, Peer, Pods};
 use crate::kubernetes::directory::Directory;
+use crate::published::PublishedPort;
 use crate::quarantine::Quarantine;
 use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet};
 use crate::sandbox;
@@ -35,6 +36,8 @@ pub struct World {
     pub secondary: BTreeMap<IpAddr, Holder>,
     /// Names of the interfaces on which no rule can be enforced, by the addresses of their containers on all hosts.
     pub unfiltered: BTreeMap<IpAddr, Vec<String>>,
+    /// Published ports of this host, each with a weave address of its container.
+    pub published: BTreeMap<PublishedPort, IpAddr>,
     /// Addresses of this host.
     pub host: BTreeSet<IpAddr>,
     /// Addresses of this host at which something needs no egress rule.
@@ -47,6 +50,8 @@ pub struct World {
     pub(crate) sandboxes: BTreeMap<String, Arc<Document>>,
     /// Names that have led to an address, by the container's own address and that one. Only commands have them.
     pub(crate) resolved: BTreeMap<(IpAddr, IpAddr), Vec<String>>,
+    /// Addresses for which a command takes a lookup for granted that the kernel may not know of.
+    pub(crate) assumed: BTreeSet<IpAddr>,
     /// Labels of Kubernetes nodes, by address.
     pub(crate) nodes: BTreeMap<IpAddr, Labels>,
     /// Internal addresses of each node, by the addresses of its bridge.
@@ -453,6 +458,27 @@ impl World {
                 shares_namespace || primary(ifindex, own) == primary(*index, other)
             })
         })
+    }
+
+    /// Returns all addresses of the container on this host that has one; only that one if there is no such container.
+    #[must_use]
+    pub fn addresses_beside(&self, address: IpAddr) -> Vec<IpAddr> {
+        match self.port_of(address) {
+            Some(ifindex) => self
+                .ports_beside(ifindex)
+                .flat_map(|(_, port)| port.addresses.clone())
+                .collect(),
+            None => vec![address],
+        }
+    }
+
+    /// Returns whether containers of this host reach an address and port without an egress rule.
+    #[must_use]
+    pub fn is_exempt(&self, address: IpAddr, port: Port) -> bool {
+        self.remote(address)
+            .exempt_ports()
+            .iter()
+            .any(|ports| ports.contains(&port.index()))
     }
 
     /// Returns [`AddressIdentity::owner`] of an address.

@@ -499,7 +499,10 @@ fn serve_http(
         is_ready: Arc::new(AtomicBool::new(false)),
     };
     let allows_inspection = is_encrypted || parts.options.config.allow_inspection;
+    let services = parts.services.clone();
     let own = weave_inspect::Settings {
+        dns: parts.dns.clone(),
+        forwarded: Box::new(move || services.forwarded()),
         name: parts.options.nickname.clone(),
         is_open: allows_inspection,
         attachments: crate::attachments::source(

@@ -28,6 +28,27 @@ pub async fn lookup(server: SocketAddr, name: &Hostname) -> io::Result<Vec<IpAdd
     }
 }
 
+/// As [`lookup`], with the servers in the text of a `resolv.conf`, each of which has `limit` to answer.
+///
+/// # Errors
+/// Those of the last server, with its address.
+pub async fn lookup_with(resolv_conf: &str, name: &Hostname, limit: Duration) -> io::Result<Vec<IpAddr>> {
+    /// `MAXNS` of resolv.conf(5).
+    const MAX_SERVERS: usize = 3;
+    let mut failure = "it has no DNS server".to_owned();
+    for server in crate::resolv::parse(resolv_conf, crate::server::PORT, |_| false)
+        .into_iter()
+        .take(MAX_SERVERS)
+    {
+        failure = match timeout(limit, lookup(server, name)).await {
+            Ok(Ok(addresses)) => return Ok(addresses),
+            Ok(Err(error)) => format!("its DNS server {} fails: {error}", server.ip()),
+            Err(_) => format!("its DNS server {} does not answer", server.ip()),
+        };
+    }
+    Err(io::Error::other(failure))
+}
+
 /// Queries like `dig`: over UDP, then over TCP if the answer was truncated.
 async fn query(server: SocketAddr, name: &Hostname, kind: u16) -> io::Result<Vec<IpAddr>> {
     let name = zone::wire(name.as_str()).ok_or(io::ErrorKind::InvalidInput)?;

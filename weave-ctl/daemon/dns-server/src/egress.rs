@@ -106,7 +106,7 @@ impl Egress {
     }
 
     /// Returns the names by which a rule may know the name of a query. A short name means the same with the local domain.
-    fn spellings(&self, name: String) -> Vec<String> {
+    pub(crate) fn spellings(&self, name: String) -> Vec<String> {
         match strip_domain(&name, &self.domain) {
             Some(short) if !short.contains('.') => vec![short.to_owned(), name],
             None if !name.contains('.') => vec![format!("{name}.{}", self.domain), name],
@@ -212,7 +212,7 @@ fn read(request: &[u8], response: &[u8]) -> Option<(String, Response)> {
     Some((wire::text(Query::read(request).ok()?.question?.name), answer))
 }
 
-fn resolutions(name: &str, answer: &Response, verdict: Verdict) -> Vec<Resolution> {
+pub(crate) fn resolutions(name: &str, answer: &Response, verdict: Verdict) -> Vec<Resolution> {
     let resolution = |address: &IpAddr| Resolution {
         address: address.to_canonical(),
         name: name.to_owned(),

@@ -36,6 +36,7 @@ mod batch;
 mod cache;
 pub mod client;
 pub(crate) mod counters;
+pub mod dry_run;
 pub mod egress;
 pub mod fallback;
 #[doc(hidden)]

@@ -106,6 +106,36 @@ impl Lookups {
             .collect()
     }
 
+    /// Returns the number of the latest lookup.
+    #[must_use]
+    pub fn serial(&self) -> u64 {
+        lock(&self.state).serial
+    }
+
+    /// Returns the names that have led a container with the addresses `own` to a server: those of the lookups after the one with
+    /// the number `since`, or else the latest. Sites may share an address, so there can be several.
+    #[must_use]
+    pub fn names_of(&self, own: &[IpAddr], server: IpAddr, since: u64) -> Vec<Resolution> {
+        let state = lock(&self.state);
+        let all = own
+            .iter()
+            .filter_map(|own| state.clients.get(own))
+            .flat_map(|client| &client.resolved);
+        let mut found = Vec::from_iter(all.filter(|(resolution, _)| resolution.address == server));
+        let latest = found.iter().map(|(_, serial)| *serial).max();
+        found.retain(|(_, serial)| **serial > since || Some(*serial) == latest);
+        found.sort_unstable_by_key(|(_, serial)| **serial);
+        found
+            .into_iter()
+            .map(|(resolution, _)| resolution.clone())
+            .collect()
+    }
+
+    /// Forgets the lookups from an address.
+    pub fn forget(&self, client: IpAddr) {
+        lock(&self.state).clients.remove(&client);
+    }
+
     /// Waits until [`Self::take_refused`] may have something.
     pub async fn wait_for_refusal(&self) {
         self.has_refused.notified().await;

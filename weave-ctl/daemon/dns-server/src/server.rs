@@ -231,10 +231,7 @@ impl Shared {
             return &self.upstream;
         };
         let zone = self.zone.read();
-        let chosen = zone
-            .containers
-            .find(asker)
-            .map_or(&[][..], |container| &container.nameservers);
+        let chosen = zone.containers.nameservers(asker);
         if chosen.is_empty() {
             return of_host;
         }
@@ -289,7 +286,7 @@ impl Shared {
 
 /// Handle of the running server for queries about its state. Cheap to clone.
 #[derive(Clone)]
-pub struct Handle(Arc<Shared>);
+pub struct Handle(pub(crate) Arc<Shared>);
 
 impl Handle {
     /// Returns the names in wire format that a container must not get from Docker's server, which knows no projects.

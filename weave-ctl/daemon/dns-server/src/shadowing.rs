@@ -157,11 +157,14 @@ async fn exists(name: &OutsideName, upstream: &Upstream) -> Option<bool> {
 }
 
 /// Returns the IPv4 addresses of a name, or else its IPv6 addresses.
-async fn addresses(name: &str, upstream: &Upstream) -> Option<BTreeSet<IpAddr>> {
+pub(crate) async fn addresses(name: &str, upstream: &Upstream) -> Option<BTreeSet<IpAddr>> {
     let name = zone::wire(name)?;
     for kind in [wire::A, wire::AAAA] {
         let query = wire::query(&name, kind, Some(wire::COMMON_UDP_SIZE));
-        let response = Response::read(&upstream.query_servers(&query, Transport::Udp).await?)?;
+        let mut response = Response::read(&upstream.query_servers(&query, Transport::Udp).await?)?;
+        if response.flags & wire::TC != 0 {
+            response = Response::read(&upstream.query_servers(&query, Transport::Tcp).await?)?;
+        }
         match response.flags & wire::RCODE {
             rcode::OK if response.addresses.is_empty() => {}
             rcode::OK | rcode::NXDOMAIN => return Some(response.addresses.into_iter().collect()),

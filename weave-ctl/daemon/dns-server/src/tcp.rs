@@ -179,7 +179,7 @@ pub(crate) async fn resolve_upstream(
             }
         },
     }
-    let client = shared.zone.read().containers.address_of(asker);
+    let client = shared.zone.read().containers.weave_address_of(asker);
     shared.egress.record(client, &request, &out);
     out
 }

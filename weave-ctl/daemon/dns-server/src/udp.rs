@@ -188,7 +188,7 @@ impl Responder {
             }
             if verdict == Verdict::Forward && put_key(request, Transport::Udp, key) {
                 let bypasses_docker = builder.bypasses_docker;
-                let container = zone.containers.address_of(client.asker);
+                let container = zone.containers.weave_address_of(client.asker);
                 match shared.upstream(bypasses_docker).cached(key) {
                     Some((answer, age)) => {
                         put_answer(&answer, request, age, out);

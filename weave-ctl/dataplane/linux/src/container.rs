@@ -25,6 +25,37 @@ pub struct Container {
 }
 
 impl Container {
+    /// Returns the text of the container's `/etc/resolv.conf`, or of the file that `ip netns exec` would mount there.
+    ///
+    /// # Errors
+    /// If that is not a regular file.
+    pub fn resolv_conf(&self) -> std::io::Result<String> {
+        use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+        use std::fs::{File, read_to_string};
+        use std::io::{ErrorKind, Read as _};
+        use std::os::fd::AsRawFd as _;
+        const PATH: &str = "/etc/resolv.conf";
+        const MAX_BYTES: u64 = 64 * 1024;
+
+        let name = namespaces::name_of(self.ns.id());
+        if let Some(Ok(text)) = name.map(|name| read_to_string(format!("/etc/netns/{name}/resolv.conf"))) {
+            return Ok(text);
+        }
+        let Some(pid) = self.pid else {
+            return read_to_string(PATH);
+        };
+        // The container may have put a link to a file of the host there, or a device.
+        let how = OpenHow::new()
+            .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
+            .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
+        let place = File::from(openat2(File::open(format!("/proc/{pid}/root"))?, PATH, how)?);
+        if !place.metadata()?.is_file() {
+            return Err(ErrorKind::InvalidInput.into());
+        }
+        let file = File::open(format!("/proc/self/fd/{}", place.as_raw_fd()))?;
+        std::io::read_to_string(file.take(MAX_BYTES))
+    }
+
     /// Describes the container of a process, whose network namespace is `ns`.
     pub(super) fn of_process(pid: u32, id: String, ns: Netns) -> Self {
         Self {

@@ -334,7 +334,7 @@ impl State {
         // may remove.
         self.read_samples();
         if self.after_nat && self.ports == *ports && block_in_place(|| self.follow_addresses(world))? {
-            self.routed.apply(nl.ns(), Some((world, &self.bridge))).await?;
+            self.routed.apply(nl.ns(), world, Some(&self.bridge)).await?;
             return Ok(BTreeMap::new());
         }
         // Only a complete success lets the next change take the short way above.
@@ -349,8 +349,8 @@ impl State {
         };
         // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
         // the others from being updated.
-        let wanted = (routes || self.after_nat).then_some((world, bridge.name.as_str()));
-        let routed = self.routed.apply(nl.ns(), wanted).await;
+        let routed_bridge = (routes || self.after_nat).then_some(bridge.name.as_str());
+        let routed = self.routed.apply(nl.ns(), world, routed_bridge).await;
 
         let mut enforcer = match self.enforcer.take() {
             Some(enforcer) => enforcer,

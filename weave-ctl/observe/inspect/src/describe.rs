@@ -49,6 +49,7 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
         containers: containers
             .into_iter()
             .map(|(end, addresses)| Container {
+                published: published_ports(world, &addresses),
                 state: ContainerState::Running,
                 ..container(end, &router.nick_name, addresses, &names)
             })
@@ -68,9 +69,27 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             .flat_map(|one| &one.targets)
             .filter_map(|target| target.address)
             .collect(),
+        published: world
+            .published
+            .iter()
+            .map(|(port, server)| (*server, port.target.number).into())
+            .collect(),
         findings: findings.and_then(serde_json::from_value).unwrap_or_default(),
         ..Host::default()
     }
+}
+
+/// Returns [`Container::published`] of the container with these addresses.
+fn published_ports(world: &World, addresses: &[IpAddr]) -> Vec<String> {
+    let own = world
+        .published
+        .iter()
+        .filter(|(_, server)| addresses.contains(server));
+    let texts = own.map(|(port, _)| match port.frontend {
+        frontend if frontend.ip().is_unspecified() => format!("{}->{}", frontend.port(), port.target),
+        frontend => format!("{frontend}->{}", port.target),
+    });
+    Vec::from_iter(BTreeSet::from_iter(texts))
 }
 
 /// What the container runtimes know about one interface of a container on this host.

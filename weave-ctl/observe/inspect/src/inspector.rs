@@ -1,5 +1,7 @@
 //! Asks all hosts, and answers their questions (control.md 9.1).
 
+mod check;
+
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,16 +16,18 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_api_types::Report;
+use weave_dns_server::server::Handle as Dns;
 use weave_node::unicast::MAX_MESSAGE;
 use weave_node::{Detail, Input, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_paths::PathInput;
+use weave_policy::explain::Forwarded;
 use weave_policy::world::World;
 use weave_reconciler::HostHandle;
 use weave_types::name::PeerName;
 
 use crate::messages::{
-    ClusterView, Container, Finding, Host, Outcome, Request, RunProbe, Silence, Test, Wanted,
+    ClusterView, Container, Finding, Host, Outcome, Probe, Request, RunProbe, Silence, Test, Wanted,
 };
 use crate::recorder::{Query, Recorder};
 use crate::scope::Scope;
@@ -50,6 +54,9 @@ pub type Reporter = Arc<dyn Fn(Detail) -> BoxFuture<'static, Result<Report, Requ
 /// Source of what the container runtimes know. It must answer well within the three seconds of a cluster query.
 pub type Attachments = Box<dyn Fn(Wanted) -> BoxFuture<'static, Vec<Attachment>> + Send + Sync>;
 
+/// Source of the connections that this host passes on for `weave service`.
+pub type Forwarding = Box<dyn Fn() -> Vec<Forwarded> + Send + Sync>;
+
 /// Settings of an [`Inspector`].
 pub struct Settings {
     /// Nickname of this host.
@@ -57,6 +64,9 @@ pub struct Settings {
     /// Whether other hosts may ask for flows and probes.
     pub is_open: bool,
     pub attachments: Attachments,
+    pub forwarded: Forwarding,
+    /// `None` if WeaveDNS is off.
+    pub dns: Option<Dns>,
 }
 
 /// Origin of a request.
@@ -88,9 +98,11 @@ enum Message {
 #[derive(Clone)]
 pub struct Inspector(Arc<Shared>);
 
-struct Shared {
-    node: NodeHandle,
-    host: HostHandle,
+pub(crate) struct Shared {
+    pub(crate) node: NodeHandle,
+    pub(crate) host: HostHandle,
+    pub(crate) forwarded: Forwarding,
+    pub(crate) dns: Option<Dns>,
     report: Reporter,
     attachments: Attachments,
     /// Whether other hosts get flows, probes and the complete `doctor`.
@@ -109,6 +121,8 @@ impl Inspector {
             name,
             is_open,
             attachments,
+            forwarded,
+            dns,
         }: Settings,
     ) -> (Self, impl Future<Output = ()> + use<>) {
         let (recorder, queries) = mpsc::channel(MAX_ANSWERING);
@@ -118,6 +132,8 @@ impl Inspector {
         let inspector = Self(Arc::new(Shared {
             node,
             host,
+            forwarded,
+            dns,
             report,
             attachments,
             is_open,
@@ -126,7 +142,7 @@ impl Inspector {
         }));
         let own = inspector.clone();
         let task = async move {
-            let recording = Recorder::new(&own.0.node, own.0.host.config(), name).run(queries);
+            let recording = Recorder::new(&own.0, name).run(queries);
             tokio::join!(recording, own.receive());
         };
         (inspector, task)
@@ -299,14 +315,24 @@ impl Inspector {
                     return serde_json::to_value(Outcome::Failed(OUT_OF_SCOPE.to_owned()))
                         .map_err(RequestError::internal);
                 }
-                let outcome = probe::run(self.0.host.netlink(), &world, probe, asker).await;
-                if let (Test::Send { to, port }, Some(ifindex)) = (probe.test, world.port_of(probe.address)) {
-                    let _ = self.0.recorder.send(Query::Probed(ifindex, to, port)).await;
-                }
+                let outcome = self.probe_here(world, probe, asker).await;
                 serde_json::to_value(outcome.unwrap_or_else(|error| Outcome::Failed(format!("{error:#}"))))
             }
         };
         answer.map_err(RequestError::internal)
+    }
+
+    async fn probe_here(&self, world: World, probe: Probe, asker: Asker) -> anyhow::Result<Outcome> {
+        if let Test::Check(mut request) = probe.test {
+            // The asker's scope was checked for this address.
+            request.from = probe.address.to_string();
+            return Ok(Outcome::Checked(Box::new(self.check_here(world, request).await?)));
+        }
+        let outcome = probe::run(self.0.host.netlink(), &world, probe.clone(), asker).await;
+        if let (Test::Send { to, port }, Some(ifindex)) = (probe.test, world.port_of(probe.address)) {
+            let _ = self.0.recorder.send(Query::Probed(ifindex, to, port)).await;
+        }
+        outcome
     }
 
     /// Describes this host, as far as the asker may know it.
@@ -331,6 +357,7 @@ impl Inspector {
         scope.restrict(&mut own);
         own.findings.clear();
         own.exported.clear();
+        own.published.clear();
         own.gaps.extend(wanted.doctor.then(|| OUT_OF_SCOPE.to_owned()));
         Ok(own)
     }

@@ -35,4 +35,4 @@ pub mod suggest;
 
 pub use describe::Attachment;
 pub use history::KEPT;
-pub use inspector::{Attachments, Inspector, Reporter, Settings};
+pub use inspector::{Attachments, Forwarding, Inspector, Reporter, Settings};

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weave_api_types::operation;
-use weave_api_types::v1::policy::ProtocolPort;
+use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict, ProtocolPort};
 use weave_api_types::v1::schema;
 use weave_api_types::v1::{Access, Route};
 use weave_doctor::Severity;
@@ -164,6 +164,9 @@ pub struct Host {
     /// Servers to which `weave service` leads clients whom the aggregates do not show.
     #[schema(value_type = Vec<String>)]
     pub exported: Vec<SocketAddr>,
+    /// Ports of its containers that Docker publishes, with the containers' weave addresses.
+    #[schema(value_type = Vec<String>)]
+    pub published: Vec<SocketAddr>,
     /// Reasons why `aggregates` are missing or incomplete.
     pub gaps: Vec<String>,
 }
@@ -266,6 +269,8 @@ pub struct Container {
     pub dns_names: Vec<String>,
     /// Networks of its current addresses, sorted by name.
     pub networks: Vec<Membership>,
+    /// Ports that Docker publishes for it, as `[ADDRESS:]PORT->PORT/PROTOCOL`.
+    pub published: Vec<String>,
 }
 
 /// Network that a container is on.
@@ -320,7 +325,7 @@ pub struct End {
     #[serde(skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
-    /// Its address, in an aggregate whose end has no such labels.
+    /// Its address, in an aggregate whose end a rule can name in no other way. WeaveDNS has none, as it needs no rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Ip>)]
     pub address: Option<IpAddr>,
@@ -337,6 +342,8 @@ pub enum Kind {
     Service,
     /// Kubernetes node.
     Node,
+    /// Outside server, by the domain name that the client has looked up.
+    Domain,
     #[default]
     Outside,
 }
@@ -469,16 +476,20 @@ impl fmt::Display for FlowAggregate {
 }
 
 /// Test in the network namespace of the container that has `address`.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct Probe {
     #[schema(value_type = schema::Ip)]
     pub address: IpAddr,
     pub test: Test,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Test {
+    /// Asks the container's DNS servers for a name.
+    Resolve(String),
+    /// Judges a connection from the probe's address, as only the container's own host can.
+    Check(CheckConnection),
     /// Looks up the route to an address.
     #[schema(value_type = schema::Ip)]
     Route(IpAddr),
@@ -519,10 +530,15 @@ pub enum Outcome {
     Refused,
     /// No answer came. `bytes`: as above.
     Silence { bytes: u32 },
-    /// The kernel of the container has no route to the target.
+    /// The kernel of the container has no route to the target, or its DNS servers fail.
     Unreachable(String),
     #[schema(value_type = Vec<String>)]
     Listeners(Vec<SocketAddr>),
+    /// Addresses of a name; none if it does not exist.
+    #[schema(value_type = Vec<schema::Ip>)]
+    Resolved(Vec<IpAddr>),
+    /// Result of [`Test::Check`].
+    Checked(Box<ConnectionVerdict>),
     /// The path is being opened.
     Opening,
     /// The test could not be made.

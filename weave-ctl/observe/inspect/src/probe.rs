@@ -17,6 +17,8 @@ use crate::messages::{Outcome, Probe, Test};
 const CONNECT: Duration = Duration::from_millis(3500);
 /// Time limit for the answer to a datagram.
 const ANSWER: Duration = Duration::from_millis(700);
+/// Time limit for one DNS server.
+const LOOKUP: Duration = Duration::from_secs(5);
 /// Maximum number of echo requests.
 const ECHOES: u8 = 5;
 /// Maximum number of listening sockets in an answer.
@@ -25,19 +27,23 @@ const MAX_LISTENERS: usize = 256;
 pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker) -> anyhow::Result<Outcome> {
     let Probe { address, test } = probe;
     let ifindex = world.port_of(address);
-    let ns = if ifindex.is_none() && world.host.contains(&address) {
+    let container = if ifindex.is_none() && world.host.contains(&address) {
         // Other hosts could otherwise scan this host's loopback and LAN.
         anyhow::ensure!(
             asker == Asker::ThisHost,
             "a host sends its own probes only for local commands"
         );
-        nl.ns().clone()
+        None
     } else {
         let nsid = ifindex.and_then(|ifindex| world.ports.get(&ifindex)?.netns_id);
         let nsid = nsid.with_context(|| format!("no container of this host has the address {address}"))?;
         let found = namespaces::by_nsid(nl).await.open(Some(nsid)).await;
-        found.context("cannot find the container's network namespace")?.ns
+        Some(found.context("cannot find the container's network namespace")?)
     };
+    let ns = container
+        .as_ref()
+        .map_or(nl.ns(), |container| &container.ns)
+        .clone();
     let result = match test {
         Test::Route(to) => {
             let own = match ifindex {
@@ -66,7 +72,22 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker)
             })
             .await?
         }
-        Test::OpenPath(_) => anyhow::bail!("only the daemon opens paths"),
+        Test::OpenPath(_) | Test::Check(_) => anyhow::bail!("this test does not run in a container"),
+        Test::Resolve(name) => {
+            let name = name.parse()?;
+            let read = move || {
+                container.map_or_else(
+                    || std::fs::read_to_string("/etc/resolv.conf"),
+                    |one| one.resolv_conf(),
+                )
+            };
+            let settings = tokio::task::spawn_blocking(read)
+                .await?
+                .context("cannot read its /etc/resolv.conf")?;
+            let lookup =
+                move || async move { weave_dns_server::client::lookup_with(&settings, &name, LOOKUP).await };
+            ns.run_future(lookup).await?.map(Outcome::Resolved)
+        }
         Test::SendLarge(to) => ns.run(move || echo(to, Size::PathMtu)).await?,
         Test::Listeners(protocol) => {
             ns.run(move || Ok(Outcome::Listeners(listeners(protocol))))

@@ -1,25 +1,30 @@
 //! The task that moves aggregates from the kernel into the [`History`], and gives them their names on the way.
 
+mod naming;
+
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use weave_common::aggregates::{AggregateCounts, AggregateKey};
-use weave_common::{host_ip, ip_addr};
-use weave_node_handle::NodeHandle;
+use weave_common::host_ip;
+use weave_dns_server::lookups::Lookups;
 use weave_overlay::aggregates::Aggregates;
+use weave_policy::domains::Resolution;
+use weave_policy::explain::Forwarded;
 use weave_policy::workload::Port;
 use weave_policy::world::World;
-use weave_policy::{Direction, explain};
-use weave_reconciler::Config;
 
 use crate::history::{History, KEPT};
-use crate::messages::{End, FlowAggregate, Host, Kind, Wanted};
+use crate::inspector::Shared;
+use crate::messages::{End, Host, Kind, Wanted};
+use naming::Naming;
 
 /// Interval of the readings while there are aggregates. A busy host waits longer, to keep them at a hundredth of its time.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -29,7 +34,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 const WATCH: Duration = Duration::from_secs(15);
 /// Time for which counts wait for the labels of a container, which Docker tells only after its start, and their maximum number.
 const UNNAMED: (Duration, usize) = (Duration::from_secs(8), 4096);
-const NO_RULE: &str = "no rule denies it now; the policy has changed, or one end had just started and its labels were not known yet";
 
 pub(crate) enum Query {
     /// Completes the description of this host with its aggregates.
@@ -43,12 +47,30 @@ struct Counted {
     key: AggregateKey,
     counts: AggregateCounts,
     is_probe: bool,
+    /// Whether the remote end is the target of a `weave service`, which the port has not judged.
+    is_forwarded: bool,
+    /// Lookups that have led the container to the remote end.
+    names: Vec<Resolution>,
     at: Instant,
 }
 
+impl Counted {
+    fn new(key: AggregateKey, counts: AggregateCounts) -> Self {
+        Self {
+            key,
+            counts,
+            is_probe: false,
+            is_forwarded: false,
+            names: Vec::new(),
+            at: Instant::now(),
+        }
+    }
+}
+
 pub(crate) struct Recorder<'a> {
-    node: &'a NodeHandle,
-    config: &'a Config,
+    daemon: &'a Shared,
+    /// Number of the latest lookup as of the previous reading.
+    lookups_read: u64,
     /// Nickname of this host.
     name: String,
     started: Instant,
@@ -59,10 +81,10 @@ pub(crate) struct Recorder<'a> {
 }
 
 impl<'a> Recorder<'a> {
-    pub(crate) fn new(node: &'a NodeHandle, config: &'a Config, name: String) -> Self {
+    pub(crate) fn new(daemon: &'a Shared, name: String) -> Self {
         Self {
-            node,
-            config,
+            daemon,
+            lookups_read: 0,
             name,
             started: Instant::now(),
             history: History::default(),
@@ -88,7 +110,7 @@ impl<'a> Recorder<'a> {
     }
 
     async fn follow(&mut self, queries: &mut mpsc::Receiver<Query>) -> anyhow::Result<Infallible> {
-        let mut aggregates = Aggregates::open(&self.config.paths.bpf_dir)?;
+        let mut aggregates = Aggregates::open(&self.daemon.host.config().paths.bpf_dir)?;
         // SAFETY: the descriptor is owned, and lives as long as the registration.
         let news = unsafe { AsyncFd::register_with_interest(aggregates.news()?, Interest::READABLE) }
             .map_err(std::io::Error::from)?;
@@ -100,7 +122,11 @@ impl<'a> Recorder<'a> {
             let woken = async {
                 sleep((100 * cost).clamp(PAUSE, INTERVAL)).await;
                 if self.unnamed.is_empty() {
-                    news.readable().await?.clear_ready();
+                    let refusal = OptionFuture::from(self.lookups().map(Lookups::wait_for_refusal));
+                    tokio::select! {
+                        ready = news.readable() => ready?.clear_ready(),
+                        Some(()) = refusal => {}
+                    }
                 }
                 std::io::Result::Ok(())
             };
@@ -122,10 +148,8 @@ impl<'a> Recorder<'a> {
                         flags: AggregateKey::OUTBOUND,
                     };
                     self.unnamed.push(Counted {
-                        key,
-                        counts: AggregateCounts::default(),
                         is_probe: true,
-                        at,
+                        ..Counted::new(key, AggregateCounts::default())
                     });
                 }
                 _ => {}
@@ -146,29 +170,40 @@ impl<'a> Recorder<'a> {
 
     async fn read(&mut self, aggregates: &mut Aggregates, watched_until: Instant) -> anyhow::Result<()> {
         let is_watched = Instant::now() < watched_until;
+        let latest_lookup = self.lookups().map_or(0, Lookups::serial);
         let reading = block_in_place(|| aggregates.read(is_watched))?;
+        let refused = self.lookups().map(Lookups::take_refused).unwrap_or_default();
         let at = Instant::now();
         let now = (at - self.started).as_secs();
         let mut all = std::mem::take(&mut self.unnamed);
         self.history.expire(now);
-        all.extend(reading.counted.into_iter().map(|(key, counts)| Counted {
-            key,
-            counts,
-            is_probe: false,
-            at,
-        }));
-        if all.is_empty() && reading.lost.is_empty() {
+        let forwarded = (self.daemon.forwarded)();
+        for (key, counts) in reading.counted {
+            let counted = Counted::new(key, counts);
+            all.extend(forwarded.iter().filter_map(|service| behind(service, &counted)));
+            all.push(counted);
+        }
+        if all.is_empty() && reading.lost.is_empty() && refused.is_empty() {
             return Ok(());
         }
-        let world = crate::inspector::world(self.node).await?;
+        let mut world = crate::inspector::world(&self.daemon.node).await?;
         let earlier = match self.earlier.take() {
             Some((then, earlier)) if at < then + 2 * INTERVAL => earlier,
             _ => World::default(),
         };
-        let range = self.config.range.map(|range| range.range());
+        block_in_place(|| self.add_lookups(&mut all, &mut world, &earlier));
+        self.lookups_read = latest_lookup;
+        let naming = Naming {
+            worlds: [&world, &earlier],
+            host: &self.name,
+        };
+        for refused in &refused {
+            self.history.add(now, naming.refusal(refused), 0);
+        }
+        let range = self.daemon.host.config().range.map(|range| range.range());
         block_in_place(|| {
             for one in all {
-                let aggregate = self.named([&world, &earlier], &one);
+                let named = naming.aggregates(&one);
                 let is_new = |end: &End| match (end.kind, end.address) {
                     (Kind::Container, _) => end.namespace.is_empty(),
                     (Kind::Outside, Some(IpAddr::V4(address))) => {
@@ -177,13 +212,17 @@ impl<'a> Recorder<'a> {
                     (Kind::Outside, Some(IpAddr::V6(address))) => address.is_unique_local(),
                     _ => false,
                 };
-                if (is_new(&aggregate.from) || is_new(&aggregate.to))
+                if named
+                    .iter()
+                    .any(|aggregate| is_new(&aggregate.from) || is_new(&aggregate.to))
                     && at < one.at + UNNAMED.0
                     && self.unnamed.len() < UNNAMED.1
                 {
                     self.unnamed.push(one);
                 } else {
-                    self.history.add(now, aggregate, one.counts.samples);
+                    for aggregate in named {
+                        self.history.add(now, aggregate, one.counts.samples);
+                    }
                 }
             }
         });
@@ -199,90 +238,46 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    /// Returns the aggregate of an entry.
-    fn named(&self, worlds: [&World; 2], counted: &Counted) -> FlowAggregate {
-        let Counted { key, counts, .. } = counted;
-        let [world, _] = worlds;
-        let other = ip_addr(key.remote);
-        let at_client = key.flags & AggregateKey::OUTBOUND != 0;
-        let denied = key.flags & AggregateKey::DENIED != 0;
-        let port = Port {
-            protocol: key.protocol,
-            number: key.port,
-        };
-        // The port counts before kube-proxy translates. Denied packets are counted afterwards.
-        let service = world
-            .services
-            .get(&(other, port))
-            .filter(|_| at_client && !denied);
-        let ports = || worlds.iter().filter_map(|world| world.ports.get(&key.ifindex));
-        let mut addresses = ports().flat_map(|port| &port.addresses).copied();
-        let own = addresses.find(|own| own.is_ipv4() == other.is_ipv4());
-        let local = match (ports().find_map(|port| port.workload.as_deref()), own) {
-            (Some(workload), _) => End::of(workload),
-            (None, Some(own)) => End::named(Kind::Container, &own),
-            (None, None) => End::named(Kind::Container, &"(ended)"),
-        };
-        let remote = match (service, worlds.iter().find_map(|world| world.workload(other))) {
-            (Some(service), _) => End {
-                namespace: service.namespace.clone(),
-                ..End::named(Kind::Service, &service.name)
-            },
-            (None, Some(workload)) => End::of(workload),
-            (None, None) if world.host.contains(&other) => End::named(Kind::Host, &self.name),
-            (None, None) => End::named(Kind::Outside, &other),
-        };
-        let [local, remote] = [(local, own), (remote, Some(other))].map(|(end, address)| End {
-            address: if end.selector.is_empty() { address } else { None },
-            ..end
-        });
-        let objection = |direction, ends| explain::objection(world, direction, ends, port);
-        let is_fitting = |ruling: &explain::Ruling| denied != ruling.is_audit();
-        let why = own.and_then(|own| {
-            if let Some(service) = service {
-                let mut backends = service.backends.iter();
-                backends
-                    .find_map(|(to, port)| explain::objection(world, Direction::Egress, [own, *to], *port))
-            } else if at_client {
-                // The server's objection counts if its host does not tell of the aggregate.
-                objection(Direction::Egress, [own, other])
-                    .filter(is_fitting)
-                    .or_else(|| {
-                        if denied {
-                            None
-                        } else {
-                            objection(Direction::Ingress, [other, own])
-                        }
-                    })
-            } else {
-                objection(Direction::Ingress, [own, other]).filter(is_fitting)
+    fn lookups(&self) -> Option<&'a Lookups> {
+        Some(self.daemon.dns.as_ref()?.lookups())
+    }
+
+    /// Adds the lookups that have led to outside servers to the counts, and to the snapshot that explains their verdicts.
+    fn add_lookups(&self, all: &mut [Counted], world: &mut World, earlier: &World) {
+        let Some(lookups) = self.lookups() else { return };
+        for counted in all.iter_mut().filter(|counted| counted.is_at_client()) {
+            if world.workload(counted.remote()).is_some() {
+                continue;
             }
-        });
-        let is_audit = why.as_ref().is_some_and(explain::Ruling::is_audit);
-        let (rule, near_miss) = match why {
-            Some(ruling) => (Some(ruling.reason), ruling.near_miss),
-            None => (denied.then(|| NO_RULE.to_owned()), None),
-        };
-        let (from, to) = if at_client {
-            (local, remote)
-        } else {
-            (remote, local)
-        };
-        FlowAggregate {
-            from,
-            to,
-            port,
-            denied,
-            at_client,
-            connections: counts.connections,
-            probes: counted.is_probe.into(),
-            answered: counts.accepted > 0,
-            is_counted_by_pods: service.is_some() && world.is_service_of_pods(other, port),
-            bytes: counts.bytes,
-            idle_seconds: 0,
-            rule,
-            is_audit,
-            near_miss,
+            let ports = [world, earlier]
+                .into_iter()
+                .flat_map(|world| world.ports_beside(counted.key.ifindex));
+            let mut own = Vec::from_iter(ports.flat_map(|(_, port)| port.addresses.clone()));
+            own.sort_unstable();
+            own.dedup();
+            if counted.names.is_empty() {
+                counted.names = lookups.names_of(&own, counted.remote(), self.lookups_read);
+            }
+            for resolution in &counted.names {
+                for address in &own {
+                    world.add_resolution(*address, resolution.clone());
+                }
+            }
         }
     }
+}
+
+/// Returns the same counts for the target of a service, if they are those of its client. Both steps need a rule.
+fn behind(service: &Forwarded, counted: &Counted) -> Option<Counted> {
+    let is_meant = service.frontend == (counted.remote(), counted.key.port).into()
+        && service.protocol == counted.key.protocol;
+    let key = AggregateKey {
+        remote: host_ip(service.target.ip()),
+        port: service.target.port(),
+        ..counted.key
+    };
+    (is_meant && counted.is_at_client() && !counted.is_denied()).then(|| Counted {
+        is_forwarded: true,
+        ..Counted::new(key, counted.counts)
+    })
 }

@@ -25,6 +25,31 @@ impl Container {
         self.addresses.contains(&address) || self.former_addresses.contains(&address)
     }
 
+    /// Returns the names by which a client may look this container up, if a command calls it `text`; none for an address.
+    #[must_use]
+    pub fn lookup_names(&self, text: &str) -> Vec<String> {
+        if text.parse::<IpAddr>().is_ok() {
+            return Vec::new();
+        }
+        let End {
+            name,
+            service,
+            namespace,
+            ..
+        } = &self.end;
+        let own = [
+            text.to_owned(),
+            name.clone(),
+            service.clone(),
+            format!("{service}.{namespace}"),
+        ];
+        own.iter()
+            .chain(&self.dns_names)
+            .chain(&self.aliases)
+            .cloned()
+            .collect()
+    }
+
     fn has_dns_name(&self, name: &str) -> bool {
         self.dns_names.iter().any(|own| own.eq_ignore_ascii_case(name))
     }

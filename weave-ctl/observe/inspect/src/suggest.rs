@@ -1,5 +1,6 @@
 //! Network policies that allow exactly the aggregates that were seen. No I/O.
 
+mod domains;
 mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::json;
 use weave_common::policy::TCP;
+use weave_policy::domains::Resolution;
 use weave_policy::workload::{Labels, Port, Workload, has_ports, protocol_name};
 use weave_policy::world::{Holder, World};
 use weave_policy::{PolicyError, yaml};
@@ -17,16 +19,18 @@ use crate::merge::some_of;
 use crate::messages::{End, FlowAggregate, Kind};
 use workloads::Workloads;
 
-/// Port of WeaveDNS, which containers reach without a rule.
-const DNS_PORT: u16 = 53;
+/// First of the addresses that stand for domains in the check of a suggestion (RFC 3849).
+const DOMAINS: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 0);
 /// Maximum length of the part of a document's name that names the service.
 const MAX_NAME: usize = 50;
 
 /// Result of [`suggest`].
 #[derive(Debug, Default, Serialize)]
 pub struct Suggestion {
-    /// Documents in YAML, one for each service.
+    /// Documents in YAML: one for each service, and another if it connects to domains.
     pub documents: Vec<String>,
+    /// Values of the label `weave.egress` that allow the same egress, by the services that connect to domains.
+    pub labels: BTreeMap<String, String>,
     /// Number of observed aggregates that the documents were found to allow.
     pub checked: usize,
     /// Warnings about traffic that the documents do not cover.
@@ -39,7 +43,7 @@ pub struct Suggestion {
 type Rules = BTreeMap<String, BTreeSet<Port>>;
 
 /// Writes a NetworkPolicy for the service of each of `subjects`, and checks it against the allowed ones of `aggregates`. `exported`
-/// are the ports that `weave service` opens to everybody, and `running` all containers that a selector could match.
+/// are the ports that `weave service` or Docker opens to everybody, and `running` all containers that a selector could match.
 ///
 /// # Errors
 /// Fails if a name or label is not valid in a document.
@@ -52,6 +56,7 @@ pub fn suggest(
     let ends = aggregates
         .iter()
         .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
+    let labels = domains::labels(subjects, aggregates);
     let workloads = Workloads::new(ends.chain(subjects.iter().chain(running).copied()));
     let subjects = Vec::from_iter(subjects.iter().map(|end| workloads.narrowed(end)));
     let exported = Vec::from_iter(
@@ -64,7 +69,16 @@ pub fn suggest(
         to: workloads.narrowed(&aggregate.to),
         ..aggregate.clone()
     }));
-    write(&subjects, &aggregates, &exported, &workloads)
+    let written = write(&subjects, &aggregates, &exported, &workloads)?;
+    Ok(Suggestion { labels, ..written })
+}
+
+impl FlowAggregate {
+    /// Returns whether only `weave ping` has made its connections.
+    #[must_use]
+    pub fn is_only_probed(&self) -> bool {
+        self.probes > 0 && self.probes >= self.connections
+    }
 }
 
 /// As [`suggest`], for ends that have their final selectors.
@@ -76,6 +90,7 @@ fn write(
 ) -> Result<Suggestion, PolicyError> {
     let mut result = Suggestion::default();
     let mut services = BTreeMap::<_, (&str, [Rules; 2])>::new();
+    let mut named = BTreeMap::<_, Rules>::new();
     for end in subjects {
         if end.selector.is_empty() {
             let warning = format!("{end} has no labels, so it gets no policy");
@@ -102,7 +117,7 @@ fn write(
                 ingress.entry(block).or_default().extend(&ports);
             }
             result.warnings.insert(format!(
-                "port {number} of {} is exported and its clients are unknown, so it is open to all",
+                "port {number} of {} is exported or published, and its clients are unknown, so it is open to all",
                 end.folded()
             ));
         }
@@ -125,8 +140,8 @@ fn write(
                 continue;
             };
             let warning = match other.kind {
-                Kind::Host if direction == 1 && aggregate.port.number == DNS_PORT => None,
-                _ if aggregate.probes > 0 && aggregate.probes >= aggregate.connections => {
+                Kind::Host if direction == 1 && other.address.is_none() => None,
+                _ if aggregate.is_only_probed() => {
                     Some(format!("{what} is not allowed: only 'weave ping' has used it"))
                 }
                 _ if has_ports(aggregate.port.protocol) && !aggregate.answered => {
@@ -135,6 +150,26 @@ fn write(
                         .entry(aggregate.from.folded())
                         .or_default()
                         .insert(server);
+                    None
+                }
+                Kind::Domain if other.is_public_domain() && has_ports(aggregate.port.protocol) => {
+                    let domains = named.entry((&own.namespace, &own.selector)).or_default();
+                    domains
+                        .entry(other.name.clone())
+                        .or_default()
+                        .insert(aggregate.port);
+                    is_covered = true;
+                    aggregate
+                        .rule
+                        .as_ref()
+                        .map(|_| format!("{what} is allowed, although a policy in audit mode would deny it"))
+                }
+                Kind::Domain if other.address.is_none() => {
+                    Some(format!("{what} is not allowed: a rule cannot name it"))
+                }
+                Kind::Host | Kind::Outside
+                    if direction == 0 && exported.contains(&(own.clone(), aggregate.port.number)) =>
+                {
                     None
                 }
                 _ if other.selector.is_empty() && other.address.is_none() => Some(format!(
@@ -159,6 +194,9 @@ fn write(
                         Kind::Container => {
                             Some(format!("{other} has no labels, so it is allowed by its address"))
                         }
+                        Kind::Domain => Some(format!(
+                            "{other} has a private address, so it is allowed by that and not by its name"
+                        )),
                         Kind::Host | Kind::Node => Some(format!(
                             "{what} is allowed by the address of {other}: if other machines may take its place, widen that ipBlock to their subnet"
                         )),
@@ -202,6 +240,11 @@ fn write(
             section("ingress", "from", &ingress),
             section("egress", "to", &egress),
         ));
+        if let Some(domains) = named.get(&(namespace, selector)) {
+            result
+                .documents
+                .extend(domains::documents(&name, namespace, selector, domains));
+        }
     }
     // A call to a Service is also counted by the pod that got it.
     covered.sort_by_cached_key(|aggregate| aggregate.key());
@@ -225,8 +268,14 @@ fn peer(own: &End, other: &End) -> String {
     if other.namespace == own.namespace {
         return pods;
     }
-    let namespace = [("kubernetes.io/metadata.name".to_owned(), other.namespace.clone())].into();
-    format!("{pods}\n      namespaceSelector: {}", matching(&namespace))
+    format!(
+        "{pods}\n      namespaceSelector: {}",
+        namespace_selector(&other.namespace)
+    )
+}
+
+fn namespace_selector(namespace: &str) -> String {
+    matching(&[("kubernetes.io/metadata.name".to_owned(), namespace.to_owned())].into())
 }
 
 /// Returns one rule for each set of ports.
@@ -271,7 +320,25 @@ fn check(result: &mut Suggestion, aggregates: &[&FlowAggregate]) -> Result<(), P
         });
         world.set_holder(&[address], Some(&Holder { workload, instance }));
     }
-    let world = world.finish();
+    let mut world = world.finish();
+    for aggregate in aggregates
+        .iter()
+        .filter(|aggregate| aggregate.to.is_public_domain())
+    {
+        let next = Ipv6Addr::from(DOMAINS.to_bits() + addresses.len() as u128);
+        let address = *addresses.entry(&aggregate.to).or_insert(next.into());
+        if let Some(client) = addresses.get(&aggregate.from) {
+            let name = aggregate.to.name.clone();
+            world.add_resolution(
+                *client,
+                Resolution {
+                    address,
+                    name,
+                    is_local: false,
+                },
+            );
+        }
+    }
     for aggregate in aggregates {
         let address = |end: &End| {
             let known = addresses.get(end).copied().or(end.address);

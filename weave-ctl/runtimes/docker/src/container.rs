@@ -67,9 +67,13 @@ impl DockerContainer {
             && !self.inherited_labels().contains(COMPOSE_SERVICE)
     }
 
-    /// Gives the description of this container its labels.
+    /// Gives the description of this container its labels and its published ports.
     pub(crate) fn label(&self, container: &mut weave_endpoints::Container) -> Result<(), Error> {
-        container.set_labels(self.labels.clone(), &self.inherited_labels())
+        container.set_labels(self.labels.clone(), &self.inherited_labels())?;
+        if let Some(endpoint) = &mut container.labels {
+            endpoint.published.clone_from(&self.published);
+        }
+        Ok(())
     }
 
     /// Describes the container to WeaveDNS. `is_ours` tells the endpoints on networks of weave's drivers.

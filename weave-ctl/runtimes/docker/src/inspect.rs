@@ -3,12 +3,14 @@
 //! Every field but the ID may be missing or null, so that newer and older engines and lookalikes (Podman) can be read.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use weave_policy::published::PublishedPort;
 
 use crate::image::ImageConfig;
 use crate::proxy::rules::{self, NotAttached, WeaveCidr};
@@ -64,6 +66,8 @@ pub struct DockerContainer {
     pub(crate) has_wait_mount: bool,
     /// Endpoints on Docker networks.
     pub(crate) endpoints: Vec<NetworkEndpoint>,
+    /// Ports that are published while the container runs.
+    pub(crate) published: Vec<PublishedPort>,
 }
 
 /// Endpoint of a container on one Docker network.
@@ -220,12 +224,50 @@ struct HostConfig {
     extra_hosts: Option<Vec<String>>,
     dns: Option<Vec<String>>,
     network_mode: Option<String>,
+    port_bindings: Option<PortMap>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
 struct NetworkSettings {
     networks: Option<BTreeMap<String, Option<NetworkEndpoint>>>,
+    ports: Option<PortMap>,
+}
+
+/// Bindings by `PORT/PROTOCOL`.
+#[derive(Deserialize, Default)]
+struct PortMap(BTreeMap<String, Option<Vec<PortBinding>>>);
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", default)]
+struct PortBinding {
+    /// Empty for all addresses of both families.
+    host_ip: String,
+    /// Not a number as long as Docker has yet to choose one.
+    host_port: String,
+}
+
+impl PortMap {
+    fn published(&self) -> Vec<PublishedPort> {
+        let mut all = Vec::new();
+        for (target, bindings) in &self.0 {
+            for binding in bindings.iter().flatten() {
+                let (Ok(target), Ok(number @ 1..)) = (target.parse(), binding.host_port.parse::<u16>())
+                else {
+                    continue;
+                };
+                let addresses: Vec<IpAddr> = match binding.host_ip.parse() {
+                    Ok(address) => vec![address],
+                    Err(_) => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
+                };
+                all.extend(addresses.into_iter().map(|ip| PublishedPort {
+                    frontend: (ip, number).into(),
+                    target,
+                }));
+            }
+        }
+        all
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -263,6 +305,12 @@ impl From<InspectResponse> for DockerContainer {
         let mounted = mounts
             .any(|mount| mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable));
         let networks = wire.network_settings.networks.into_iter().flatten();
+        // The rules of a starting container must be ready before its ports are bound.
+        let ports = if wire.state.running && !wire.state.restarting {
+            wire.network_settings.ports
+        } else {
+            wire.host_config.port_bindings
+        };
         let health = wire.state.health.unwrap_or_default().status;
         let stop_signal = wire.config.stop_signal.as_ref().and_then(signal_number);
         Self {
@@ -270,6 +318,7 @@ impl From<InspectResponse> for DockerContainer {
             name: wire.name.trim_start_matches('/').to_owned(),
             labels: wire.config.labels.unwrap_or_default(),
             image_id: wire.image,
+            published: ports.unwrap_or_default().published(),
             image: None,
             running: wire.state.running && !wire.state.restarting,
             is_unready: wire.state.paused || matches!(health.as_str(), "starting" | "unhealthy"),

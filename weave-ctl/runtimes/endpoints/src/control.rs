@@ -148,6 +148,22 @@ impl ControlPlane {
         self.node.zone().write().containers.set(key, client);
     }
 
+    /// Makes WeaveDNS forget the lookups from the addresses that are new in a record, which were another container's.
+    pub(crate) fn forget_lookups(&self, before: Option<&Record>, after: Option<&Record>) {
+        let Some(dns) = &self.dns else { return };
+        let [old, new] = [before, after].map(|record| {
+            Vec::from_iter(
+                record
+                    .iter()
+                    .flat_map(|record| &record.addresses)
+                    .map(|own| own.cidr.ip()),
+            )
+        });
+        for address in new.into_iter().filter(|address| !old.contains(address)) {
+            dns.lookups().forget(address);
+        }
+    }
+
     /// Removes the names of an owner that match; `None` matches all.
     ///
     /// # Errors

@@ -300,6 +300,9 @@ impl Slot {
             return Ok(());
         }
         self.state.control.set_client(&self.key, record.as_ref());
+        self.state
+            .control
+            .forget_lookups(before.as_ref(), record.as_ref());
         if let Some(new) = &record
             && let Some(address) = new.addresses.first()
             && new.runtime == Runtime::Plugin

@@ -35,8 +35,11 @@ const shownContainers = () => data.containers.filter(one => !$('network').value 
 
 function services() {
   const nodes = new Map(), edges = new Map();
+  // A crawler's domains would bury the services.
+  const hasFewDomains = new Set(data.flows.filter(flow => flow.to.kind === 'domain').map(flow => flow.to.name)).size <= 12;
   const node = end => {
-    const isContainer = end.kind === 'container', name = isContainer ? end.service : end.kind === 'host' ? 'hosts' : 'addresses';
+    const isContainer = end.kind === 'container';
+    const name = { container: end.service, host: 'hosts', domain: hasFewDomains ? end.name : 'domains' }[end.kind] ?? 'addresses';
     const group = isContainer ? end.namespace || 'without labels' : 'outside ', id = JSON.stringify([group, name]);
     if (!nodes.has(id)) nodes.set(id, { id, group, name, title: isContainer ? `${group}/${name}` : `outside ${name}`, members: [], others: new Set() });
     if (!isContainer) nodes.get(id).others.add(end.name);
@@ -68,10 +71,13 @@ function services() {
   }
   for (const one of nodes.values()) {
     const hosts = new Set(one.members.map(member => member.host));
-    one.sub = one.others.size > 1 ? `${one.others.size} of them` : [...one.others][0]
+    const published = [...new Set(one.members.flatMap(member => member.published.map(port => `${port} on ${member.host}`)))];
+    one.sub = one.others.has(one.name) ? 'domain' : one.others.size > 1 ? `${one.others.size} of them` : [...one.others][0]
       ?? (one.members.length > 1 ? `${one.members.length} on ${count(hosts.size, 'host')}` : hosts.size ? `on ${[...hosts][0]}` : 'has ended');
-    one.words = [...one.others, ...networksOf(one.members), ...one.members.flatMap(member => [member.name, member.host, ...member.addresses])].join(' ');
+    if (published.length) one.sub += ' · published';
+    one.words = [...one.others, ...published, ...networksOf(one.members), ...one.members.flatMap(member => [member.name, member.host, ...member.addresses])].join(' ');
     one.details = panel => {
+      if (published.length) row(panel, '', 'Published', published.slice(0, 50).join(', '));
       if (one.members.length) make(panel, 'h3', {}, count(one.members.length, 'container'));
       one.members.forEach(member => row(panel, '', member.name, [member.host, ...member.networks.map(network => `${network.name} ${network.addresses.join(' ')}`)].join(' · ')));
     };

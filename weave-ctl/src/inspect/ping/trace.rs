@@ -16,6 +16,7 @@ use weave_inspect::messages::{
 use weave_inspect::resolve::Unresolved;
 use weave_inspect::services::Call;
 use weave_policy::workload::{Port, has_ports};
+use weave_types::hostname::Hostname;
 
 use crate::Failure;
 use crate::client::Client;
@@ -93,8 +94,10 @@ pub(super) struct Pair {
     client: Container,
     /// `None` for an address that no known container or host has.
     server: Option<Container>,
-    /// Addresses of the destination.
+    /// Addresses of the destination; none for a domain name.
     targets: Vec<IpAddr>,
+    /// Destination as the user has written it.
+    text: String,
     port: Port,
     /// Call to a Kubernetes Service of which the destination is a backend, and the port of the Service.
     call: Option<(Arc<Call>, Port)>,
@@ -113,6 +116,7 @@ impl Pair {
                 client: client.clone(),
                 server: None,
                 targets,
+                text: String::new(),
                 port,
                 call: None,
             };
@@ -123,6 +127,7 @@ impl Pair {
             client: client.facing(&server),
             server: Some(server),
             targets,
+            text: String::new(),
             port,
             call: None,
         }
@@ -191,6 +196,7 @@ impl<'a> Trace<'a> {
         let found = self.find(to, near);
         let mut servers = match to.parse::<IpAddr>() {
             Ok(address) => vec![(vec![address], found.unwrap_or_default().into_iter().next())],
+            Err(_) if self.is_outside_name(to) => vec![(Vec::new(), None)],
             Err(_) => found?
                 .into_iter()
                 .map(|one| (one.addresses.clone(), Some(one)))
@@ -199,7 +205,10 @@ impl<'a> Trace<'a> {
         let mut pairs = Vec::new();
         for client in clients {
             for (targets, server) in servers.iter().cloned() {
-                pairs.push(Pair::new(&client, server.as_ref(), targets, port));
+                pairs.push(Pair {
+                    text: to.to_owned(),
+                    ..Pair::new(&client, server.as_ref(), targets, port)
+                });
             }
             servers.truncate(1);
         }
@@ -290,8 +299,63 @@ impl<'a> Trace<'a> {
         Some((Cause::of_denial(side), side.summary()))
     }
 
+    fn is_outside_name(&self, text: &str) -> bool {
+        text.contains('.')
+            && text.parse::<Hostname>().is_ok()
+            && matches!(self.view.resolve(text, None), Err(Unresolved::Unknown))
+    }
+
+    /// Has the client look up a name, which also lets its egress rules for that name take effect.
+    async fn resolve(&self, client: &Container, name: &str) -> Result<Vec<IpAddr>, Fault> {
+        let (Some(host), Some(own)) = (self.host_of(client)?, client.addresses.first()) else {
+            return Ok(Vec::new());
+        };
+        match self.probe(host, *own, Test::Resolve(name.to_owned())).await? {
+            Probed::Resolved(addresses) => Ok(addresses),
+            Probed::Unreachable(why) => {
+                let what = format!("{} cannot look up {name}: {why}", client.end);
+                Err(Fault::new(
+                    Cause::UnknownName,
+                    what,
+                    ["check that server, and 'weave flows --denied'"],
+                ))
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    /// Tests the connection to an address that the client gets for a domain name.
+    async fn follow_name(&mut self, pair: Pair) -> Result<String, Fault> {
+        let Pair {
+            client, text, port, ..
+        } = &pair;
+        let mut targets = self.resolve(client, text).await?;
+        targets.truncate(1);
+        if let Some(first) = targets.first() {
+            self.step("name", format!("{text} resolves to {first}"));
+            let server = self.view.holder(*first).cloned();
+            return self
+                .follow(&Pair {
+                    server,
+                    targets,
+                    ..pair
+                })
+                .await;
+        }
+        if let Some(own) = client.addresses.first()
+            && let Ok(verdict) = self.check(*own, text, *port).await
+            && let Some(side) = verdict.sides.iter().find(|side| side.denied)
+        {
+            let run = format!("add {text} to the label, and create the container again");
+            return Err(Fault::new(Cause::of_denial(side), side.summary(), [run]));
+        }
+        let unknown = self.find(text, None).err();
+        Err(unknown.unwrap_or_else(|| names::unknown(text).into()))
+    }
+
     pub(super) async fn attempt(mut self, pair: Pair) -> Attempt {
         let result = match &pair.call {
+            None if pair.server.is_none() && pair.targets.is_empty() => self.follow_name(pair).await,
             Some((call, port)) => self.follow_call(&pair, call, *port).await,
             None => self.follow(&pair).await,
         };
@@ -368,7 +432,7 @@ impl<'a> Trace<'a> {
         let last = server.map(|one| self.host_of(one)).transpose();
         let (last, down) = last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
         let (source, target) = self.route((first, client), targets, server).await?;
-        self.policy(source, target, port, server).await?;
+        self.policy(pair, source, target).await?;
         let peer = server.and_then(|one| self.view.names().find(|(_, name)| *name == one.host));
         match (&down, peer) {
             (Some(fault), _) => self.step("path", format!("unknown: {}", fault.what)),
@@ -537,8 +601,19 @@ impl<'a> Trace<'a> {
         let with_sources = |&target: &IpAddr| client.addresses.iter().map(move |own| (*own, target));
         let pairs = targets.iter().flat_map(with_sources);
         let mut routed = None;
+        let mut other_exit = None;
         let mut elsewhere = String::new();
-        for (own, target) in pairs.filter(|(own, target)| own.is_ipv4() == target.is_ipv4()) {
+        // Another interface may have a family that the container lacks on the weave network.
+        let has_family = |target: &IpAddr| {
+            client
+                .addresses
+                .iter()
+                .any(|own| own.is_ipv4() == target.is_ipv4())
+        };
+        let fits = |(own, target): &(IpAddr, IpAddr)| {
+            own.is_ipv4() == target.is_ipv4() || server.is_none() && !has_family(target)
+        };
+        for (own, target) in pairs.filter(fits) {
             match self.probe(host, own, Test::Route(target)).await? {
                 Probed::Route {
                     is_weave, gateway, ..
@@ -546,6 +621,9 @@ impl<'a> Trace<'a> {
                     None => return Ok((own, target)),
                     Some(gateway) => routed = routed.or(Some((own, target, gateway))),
                 },
+                Probed::Route { device, .. } if server.is_none() => {
+                    other_exit = other_exit.or(Some((own, target, device)));
+                }
                 Probed::Route { device, .. } => elsewhere = format!(", and would send by {device}"),
                 _ => {}
             }
@@ -560,6 +638,10 @@ impl<'a> Trace<'a> {
                 return Ok((own, target));
             }
         }
+        if let Some((own, target, device)) = other_exit {
+            self.step("route", format!("by {device}, outside the weave network"));
+            return Ok((own, target));
+        }
         let client = &client.end;
         Err(match server {
             Some(server) => Fault::new(
@@ -568,33 +650,48 @@ impl<'a> Trace<'a> {
                 ["attach both to one subnet: weave attach net:SUBNET CONTAINER"],
             ),
             None => {
-                let what = format!("{client} has no route to that address on the weave network{elsewhere}");
+                let what = format!("{client} has no route to that address");
                 Fault::new(Cause::NoRoute, what, None::<&str>)
             }
         })
     }
 
-    async fn check(&self, source: IpAddr, target: IpAddr, port: Port) -> Result<ConnectionVerdict, Failure> {
-        let from = source.to_string();
-        let to = target.to_string();
-        let port = port.into();
-        let verdict = within(
-            READ_TIMEOUT,
-            self.client.send(&CheckConnection { from, to, port }),
-        )
-        .await?;
+    async fn check(
+        &self,
+        source: IpAddr,
+        target: impl ToString,
+        port: Port,
+    ) -> Result<ConnectionVerdict, Failure> {
+        self.check_by_names(source, target, port, Vec::new()).await
+    }
+
+    async fn check_by_names(
+        &self,
+        source: IpAddr,
+        target: impl ToString,
+        port: Port,
+        names: Vec<String>,
+    ) -> Result<ConnectionVerdict, Failure> {
+        let request = CheckConnection {
+            from: source.to_string(),
+            to: target.to_string(),
+            names,
+            port: port.into(),
+        };
+        let verdict = within(READ_TIMEOUT, self.client.send(&request)).await?;
         crate::policy::warn(&verdict.warnings);
         Ok(verdict)
     }
 
-    async fn policy(
-        &mut self,
-        source: IpAddr,
-        target: IpAddr,
-        port: Port,
-        server: Option<&Container>,
-    ) -> Result<(), Fault> {
-        let verdict = self.check(source, target, port).await?;
+    async fn policy(&mut self, pair: &Pair, source: IpAddr, target: IpAddr) -> Result<(), Fault> {
+        let server = pair.server.as_ref();
+        let names = server
+            .map(|server| server.lookup_names(&pair.text))
+            .unwrap_or_default();
+        let verdict = self.check_by_names(source, target, pair.port, names).await?;
+        if let Some(name) = verdict.looked_up.filter(|_| !verdict.denied) {
+            self.resolve(&pair.client, &name).await?;
+        }
         if let Some(why) = verdict.separation {
             return Err(Fault::new(Cause::OtherNetwork, why, ["see 'weave network ls'"]));
         }

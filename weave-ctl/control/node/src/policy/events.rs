@@ -155,6 +155,8 @@ impl PolicyRequest {
 #[derive(Debug)]
 pub struct PolicyView {
     pub world: World,
+    /// Hosts of the containers that run elsewhere, by address. Pods are left out.
+    pub hosts: BTreeMap<IpAddr, weave_types::name::PeerName>,
     /// Documents from commands and directories, each with `FILE on HOST` or `applied on HOST`.
     pub sources: BTreeMap<DocumentId, String>,
     /// Documents from Kubernetes.

@@ -108,7 +108,18 @@ impl Policy {
         let mut world = self.world(context);
         self.add_quarantines(context, &mut world);
         self.cluster.add_services(&mut world);
+        let holders = records.remote_endpoints().flat_map(|(host, endpoint)| {
+            let is_held = |address: &&IpAddr| {
+                world.workload(**address) == Some(&endpoint.workload) && world.port_of(**address).is_none()
+            };
+            endpoint
+                .addresses
+                .iter()
+                .filter(is_held)
+                .map(move |address| (*address, host))
+        });
         PolicyView {
+            hosts: holders.collect(),
             world,
             sources: records
                 .documents()

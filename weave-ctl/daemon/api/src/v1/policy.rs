@@ -98,17 +98,7 @@ pub(super) async fn show(host: Arc<Host>, request: ShowRules) -> Result<Containe
 }
 
 pub(super) async fn check(host: Arc<Host>, request: CheckConnection) -> Result<ConnectionVerdict, Error> {
-    let warnings = host.node.policies_enforced().await?;
-    let world = view(&host).await?.world;
-    let forwarded = host.services.forwarded();
-    let question = (request.from.as_str(), request.to.as_str(), request.port.into());
-    let networks = host.node.networks();
-    let verdict = host
-        .kernel
-        .policy()
-        .check(&world, &networks, question, &forwarded)
-        .await?;
-    Ok(ConnectionVerdict { warnings, ..verdict })
+    Ok(host.inspector.check(request).await?)
 }
 
 pub(super) async fn denials(host: Arc<Host>, request: ListDenials) -> Result<DenialList, Error> {

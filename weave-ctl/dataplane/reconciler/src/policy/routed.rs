@@ -1,13 +1,11 @@
-//! Rules of network policy in nftables, which a host needs only while its bridge has an address.
-
-use std::sync::Arc;
+//! Rules of network policy in nftables, for the connections that a host routes, translates or proxies.
 
 use tokio::task::block_in_place;
 use weave_linux::firewall::policy_table;
 use weave_linux::{NetError, Netns};
 use weave_policy::kubernetes::node_ports;
-use weave_policy::netfilter;
 use weave_policy::world::World;
+use weave_policy::{netfilter, published};
 
 /// Table of nftables as it is installed.
 #[derive(Default)]
@@ -27,18 +25,28 @@ impl RoutedRules {
         }
     }
 
-    /// Installs the rules of a snapshot for the bridge with this name, or removes them.
+    /// Installs the rules of a snapshot. `bridge` is the name of the weave bridge, if the host routes for it.
     pub(super) async fn apply(
         &mut self,
         ns: &Netns,
-        wanted: Option<(&Arc<World>, &str)>,
+        world: &World,
+        bridge: Option<&str>,
     ) -> Result<(), NetError> {
         let write = if self.is_kubernetes {
             node_ports::chains
         } else {
             netfilter::chains
         };
-        let chains = wanted.and_then(|(world, bridge)| block_in_place(|| write(world, bridge)));
+        let parts = block_in_place(|| {
+            [
+                bridge.and_then(|bridge| write(world, bridge)),
+                published::chains(world),
+            ]
+        });
+        let chains = parts
+            .into_iter()
+            .flatten()
+            .reduce(|first, second| first + &second);
         if self.chains.as_deref() != Some(chains.as_deref().unwrap_or_default()) {
             policy_table::apply(ns, chains.as_deref()).await?;
             self.listed = policy_table::list(ns).await;

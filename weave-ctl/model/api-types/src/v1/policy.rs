@@ -195,15 +195,18 @@ pub struct CheckConnection {
     /// `NAME`, `NAMESPACE/NAME` or an address.
     #[schema(examples("10.32.0.1"))]
     pub from: String,
-    /// The same for the destination.
+    /// The same for the destination, or a domain name.
     #[schema(examples("10.32.0.2"))]
     pub to: String,
+    /// Names by which the source may look the destination up in WeaveDNS before it connects. Egress rules may allow it by those.
+    #[serde(default)]
+    pub names: Vec<String>,
     pub port: ProtocolPort,
 }
 operation!(CheckConnection => ConnectionVerdict, Route::post("/v1/policies/check", Access::Operator));
 
 /// Verdict on a connection.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConnectionVerdict {
     pub denied: bool,
     /// Name of the container that connects, or else its address.
@@ -218,12 +221,14 @@ pub struct ConnectionVerdict {
     pub sides: Vec<Side>,
     /// Whether the destination is a Kubernetes Service with several backends, each of which has its own verdict.
     pub has_several_backends: bool,
+    /// Name in an egress rule that the source is assumed to look up first.
+    pub looked_up: Option<String>,
     /// Reasons why the rules may not be in force everywhere, for people.
     pub warnings: Vec<String>,
 }
 
 /// Verdict of one end of a connection.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Side {
     /// Name of the container, or else its address.
     pub name: String,

@@ -1,0 +1,161 @@
+//! Interfaces that Docker gives an attached container, and its published ports (control.md 6.9).
+
+use anyhow::ensure;
+use serde_json::{Value, json};
+use weave_tests::compose::{in_project, write_file};
+use weave_tests::echo::Server;
+use weave_tests::engine::GATEWAY;
+use weave_tests::policy::{apply, deny_egress, network_policy, run_with_file};
+
+use super::outside::{METADATA, OTHER, SITE, Site, check_closed, plan, reach};
+
+/// Returns a policy by which an app connects only to [`SITE`].
+fn only_site(app: &str) -> Value {
+    network_policy(
+        app,
+        app,
+        json!({"egress": [{"to": [{"ipBlock": {"cidr": format!("{SITE}/32")}}]}]}),
+    )
+}
+
+#[test]
+#[ignore = "needs root"]
+fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon() {
+    plan(1).test("pol-exits", |lab| {
+        let site = Site::start(lab)?;
+        let engine = &site.engine;
+        let host = engine.host();
+        apply(host, &[only_site("db"), only_site("late"), only_site("plain")])?;
+        let first = engine.sh(&format!(
+            "docker run --rm -l app=db --net weave box sh -c '
+             ping -c1 -W1 {OTHER} >/dev/null & ping -c1 -W20 {SITE} >/dev/null; status=$?; wait $!; echo $status $?'"
+        ))?;
+        ensure!(first.trim() == "0 1", "statuses of the allowed and the forbidden first packet: {first}");
+
+        let allowed = format!("{SITE}:443");
+        let denied = [OTHER, METADATA, GATEWAY, &host.address().to_string()].map(|ip| format!("{ip}:443"));
+        let denied = denied.each_ref().map(String::as_str);
+        let db = site.run("db", "--net=weave")?;
+        let late = site.run("late", "")?;
+        let plain = site.run("plain", "")?;
+        engine.attach("late")?;
+        for name in ["db", "late"] {
+            site.expect(name, &[&allowed], &denied)?;
+        }
+        site.wait_printed("flows db", &[&format!("db {SITE} 443/tcp allowed"), &format!("db {METADATA} 443/tcp DENIED")])?;
+        let late_on_bridge = format!("{}:80", site.address_of("late", "bridge")?);
+        check_closed(&plain.netns, &[&late_on_bridge])?;
+        for to in denied {
+            reach(&plain.netns, to)?;
+        }
+
+        engine.weave(&["stop"])?.ok()?;
+        engine.sh("docker network create side && docker network connect side late && docker network connect side plain")?;
+        check_closed(&late.netns, &[&format!("{}:80", site.address_of("plain", "side")?)])?;
+        check_closed(&db.netns, &denied)?;
+        reach(&db.netns, &allowed)?;
+
+        site.launch()?;
+        site.expect("late", &[&allowed], &denied)?;
+        engine.weave(&["detach", "late"])?.ok()?;
+        reach(&late.netns, denied[0])?;
+        reach(&plain.netns, &late_on_bridge)?;
+        engine.attach("late")?;
+        check_closed(&late.netns, &denied)?;
+        engine.sh("docker rm -f db")?;
+        engine.weave(&["reset", "--force"])?.ok()?;
+        reach(&late.netns, denied[0]).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_interface_without_a_port_is_reported() {
+    plan(1).test("pol-unfilt", |lab| {
+        let site = Site::start(lab)?;
+        apply(site.engine.host(), &[only_site("db")])?;
+        let _guests = [site.run("db", "")?, site.run("router", "")?];
+        // Like an overlay network of Swarm, whose bridge is in a namespace of its own.
+        site.engine
+            .sh("pid() { docker inspect --format '{{.State.Pid}}' $1; }
+             ip link add lan0 netns $(pid db) type veth peer name lan0 netns $(pid router)
+             nsenter -t $(pid db) -n ip link set lan0 up")?;
+        site.engine.attach("db")?;
+        site.wait_printed("doctor", &["can't be enforced on its interface lan0"])?;
+        site.wait_printed(
+            &format!("policy check db {OTHER}:80"),
+            &["no rule is enforced on the interface lan0"],
+        )
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn published_ports_judge_the_real_client() {
+    plan(1).test("pol-publish", |lab| {
+        let site = Site::start(lab)?;
+        let host = site.engine.host();
+        let clients = json!([
+            {"podSelector": {"matchExpressions": [{"key": "app", "operator": "In", "values": ["web", "job"]}]}},
+            {"ipBlock": {"cidr": format!("{}/32", site.outside.address())}},
+        ]);
+        let _db = site.run("db", "--net=weave --publish=8080:80")?;
+        let [web, job, stranger] = ["web", "job", "stranger"].map(|name| site.run(name, "--net=weave"));
+        let guests = [web?, job?, stranger?, site.run("plain", "")?];
+        let frontend = format!("{}:8080", host.address());
+        for guest in &guests {
+            reach(&guest.netns, &frontend)?;
+        }
+
+        apply(host, &[network_policy("db", "db", json!({"ingress": [{"from": clients}]})), deny_egress("job", "db")])?;
+        site.expect("web", &[&frontend], &[])?;
+        for name in ["job", "stranger"] {
+            site.expect(name, &[], &[&frontend])?;
+        }
+        check_closed(&guests[3].netns, &[&frontend])?;
+        reach(site.outside.netns(), &frontend)?;
+        site.wait_printed("flows db", &[&format!("{} db 80/tcp allowed", site.outside.address())])?;
+        site.wait_printed("flows --denied stranger", &["8080/tcp DENIED"])?;
+        site.wait_printed("ls --json", &["8080->80/tcp"])?;
+
+        apply(host, &[network_policy("db", "db", json!({}))])?;
+        check_closed(site.outside.netns(), &[&frontend])?;
+        reach(host.netns(), "127.0.0.1:8080")?;
+        site.engine.sh("docker rm -f db")?;
+        let _successor = site.run("successor", "--publish=8080:80")?;
+        reach(&guests[2].netns, &frontend).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_suggestion_for_a_compose_project_keeps_what_was_seen_and_blocks_the_rest() {
+    plan(1).test("pol-suggest", |lab| {
+        let site = Site::start(lab)?;
+        let engine = &site.engine;
+        let host = engine.host();
+        engine.install_compose()?;
+        let service = json!({"image": "box", "command": "sleep 100000", "dns": site.outside.address(), "dns_search": "."});
+        let mut file = json!({"services": {"web": service, "db": service}, "networks": {"default": {"name": "weave", "external": true}}});
+        file["services"]["web"]["ports"] = json!(["8080:80"]);
+        write_file(engine, "shop", "compose.yaml", &file.to_string())?;
+        in_project(engine, "shop", "docker compose up -d")?;
+        let [web, db] = ["shop-web-1", "shop-db-1"];
+        let _servers = [Server::start(&engine.netns_of(web)?, 80, "server")?, Server::start(&engine.netns_of(db)?, 80, "server")?];
+        let seen = ["db:80", "api.example.com:443", "private.example.com:443", &format!("{GATEWAY}:443")];
+        site.expect(web, &seen, &[])?;
+        ensure!(site.connects(web, "example.org:443")?, "no connection");
+        let lasting = reach(&engine.netns_of(web)?, &format!("{SITE}:443"))?;
+        let frontend = format!("{}:8080", host.address());
+        reach(site.outside.netns(), &frontend)?;
+        site.wait_printed("flows shop", &["shop/web api.example.com 443/tcp allowed"])?;
+
+        let suggested = engine.weave(&["policy", "suggest", "shop"])?.ok()?;
+        ensure!(suggested.contains("api.example.com:443,db:80") && !suggested.contains("198.19."), "{suggested}");
+        run_with_file(host, &["apply"], &suggested)?.ok()?;
+        lasting.request()?;
+        site.expect(web, &seen, &["api.example.com:80", "other.example:443", "metadata.example.com:80"])?;
+        site.expect(db, &[], &["api.example.com:443", "web:80"])?;
+        reach(site.outside.netns(), &frontend).map(drop)
+    });
+}

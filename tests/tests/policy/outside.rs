@@ -1,0 +1,166 @@
+//! A Docker host with a way out. The lab's last host plays all outside servers.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use anyhow::{Result, ensure};
+use weave_tests::compose::in_parallel;
+use weave_tests::echo::{Client, Protocol, Server};
+use weave_tests::engine::Engine;
+use weave_tests::lab::{Host, Lab, Plan};
+use weave_tests::name_server::NameServer;
+use weave_tests::process::{LIMIT, wait_for};
+
+/// Address of `example.org`.
+pub(super) const SITE: &str = "198.18.0.1";
+/// Address of `other.example`.
+pub(super) const OTHER: &str = "198.18.0.2";
+pub(super) const METADATA: &str = "169.254.169.254";
+/// Address of `private.example.com`.
+pub(super) const PRIVATE: &str = "192.168.77.1";
+
+pub(super) struct Site<'a> {
+    pub(super) engine: Engine<'a>,
+    pub(super) outside: &'a Host,
+    pub(super) dns: NameServer,
+    _servers: [Server; 3],
+}
+
+pub(super) fn plan(hosts: u8) -> Plan {
+    Plan::mesh(hosts + 1).without_keys().without_firewall()
+}
+
+fn records(name: &str) -> Vec<Ipv4Addr> {
+    static NEXT: AtomicU32 = AtomicU32::new(Ipv4Addr::new(198, 19, 0, 1).to_bits());
+    let fixed = match name {
+        "example.org" => SITE,
+        "other.example" => OTHER,
+        "metadata.example.com" => METADATA,
+        "private.example.com" => PRIVATE,
+        "many.example.com" => return (1..=100).map(|last| Ipv4Addr::new(198, 18, 1, last)).collect(),
+        _ if name.ends_with(".example.com") => return vec![NEXT.fetch_add(1, Ordering::Relaxed).into()],
+        _ => "",
+    };
+    Vec::from_iter(fixed.parse().ok())
+}
+
+impl<'a> Site<'a> {
+    /// Starts Docker and weave on the first host. The outside serves the ports 80 and 443, and the host itself port 443.
+    pub(super) fn start(lab: &'a Lab) -> Result<Self> {
+        let host = lab.host(1)?;
+        let outside = lab.host(lab.hosts().len())?;
+        outside.sh(&format!(
+            "for to in 198.18.0.0/15 {METADATA} {PRIVATE}; do ip route add local $to dev lo; done"
+        ))?;
+        host.sh(&format!("ip route replace default via {}", outside.address()))?;
+        let site = Self {
+            engine: Engine::start(host)?,
+            outside,
+            dns: NameServer::start(outside.netns(), outside.address(), records)?,
+            _servers: [
+                Server::start(outside.netns(), 80, "server")?,
+                Server::start(outside.netns(), 443, "server")?,
+                Server::start(host.netns(), 443, "server")?,
+            ],
+        };
+        site.launch()?;
+        Ok(site)
+    }
+
+    pub(super) fn launch(&self) -> Result<()> {
+        let upstream = self.dns.option_for(self.engine.host(), "")?;
+        self.engine
+            .launch(&["--ipalloc-init=consensus=1", "--allow-inspection", &upstream])
+    }
+
+    /// Starts a container whose label `app` is its name, and which serves port 80.
+    pub(super) fn run(&self, name: &str, options: &str) -> Result<Guest> {
+        let options = format!("--name={name} --label=app={name} --stop-signal=KILL --dns-search=. {options}");
+        self.engine
+            .run_with("box", &Vec::from_iter(options.split_whitespace()))?;
+        let netns = self.engine.netns_of(name)?;
+        let _server = Server::start(&netns, 80, "server")?;
+        Ok(Guest { netns, _server })
+    }
+
+    pub(super) fn address_of(&self, container: &str, network: &str) -> Result<IpAddr> {
+        let format = format!("--format={{{{.NetworkSettings.Networks.{network}.IPAddress}}}}");
+        Ok(self
+            .engine
+            .docker(&["inspect", &format, container])?
+            .ok()?
+            .trim()
+            .parse()?)
+    }
+
+    /// Returns whether a program in a container reaches `NAME:PORT`, with the container's own resolver.
+    pub(super) fn connects(&self, container: &str, to: &str) -> Result<bool> {
+        let script = format!("echo | busybox nc -w 2 {}", to.replace(':', " "));
+        Ok(self
+            .engine
+            .docker(&["exec", container, "sh", "-c", &script])?
+            .stdout
+            .starts_with("server"))
+    }
+
+    /// Checks that `weave policy check`, `weave ping` and the wire all give the expected verdicts, in this order.
+    pub(super) fn expect(&self, container: &str, allowed: &[&str], denied: &[&str]) -> Result<()> {
+        let check_tools = |to: &str, status| {
+            for tool in [&["policy", "check"][..], &["ping"]] {
+                wait_for(
+                    &format!("status {status} of {tool:?} {container} {to}"),
+                    LIMIT,
+                    || {
+                        let output = self.engine.weave(&[tool, &[container, to]].concat())?;
+                        if status == 0 {
+                            output.ok()
+                        } else {
+                            output.fails_with(status)
+                        }
+                        .map(Some)
+                    },
+                )?;
+            }
+            anyhow::Ok(())
+        };
+        for to in allowed {
+            check_tools(to, 0)?;
+            wait_for(&format!("{container} to reach {to}"), LIMIT, || {
+                Ok(self.connects(container, to)?.then_some(()))
+            })?;
+        }
+        let check_denied = |to: &&str| {
+            check_tools(to, 2)?;
+            ensure!(!self.connects(container, to)?, "{container} reaches {to}");
+            Ok(())
+        };
+        in_parallel(denied, check_denied).map(drop)
+    }
+
+    /// Waits until a weave command prints all of these texts. Runs of white space count as one space.
+    pub(super) fn wait_printed(&self, command: &str, texts: &[&str]) -> Result<()> {
+        wait_for(&format!("{texts:?} from 'weave {command}'"), LIMIT, || {
+            let output = self.engine.weave(&Vec::from_iter(command.split(' ')))?;
+            let printed = Vec::from_iter(output.to_string().split_whitespace()).join(" ");
+            ensure!(texts.iter().all(|text| printed.contains(text)), "{output}");
+            Ok(Some(()))
+        })
+    }
+}
+
+/// Running container.
+pub(super) struct Guest {
+    pub(super) netns: String,
+    _server: Server,
+}
+
+/// Waits until a namespace reaches `ADDRESS:PORT`.
+pub(super) fn reach(netns: &str, to: &str) -> Result<Client> {
+    Client::reach(netns, Protocol::Tcp, to.parse()?, "server")
+}
+
+/// Checks that a namespace reaches none of these `ADDRESS:PORT`.
+pub(super) fn check_closed(netns: &str, all: &[&str]) -> Result<()> {
+    let all: Vec<SocketAddr> = all.iter().map(|to| to.parse()).collect::<Result<_, _>>()?;
+    weave_tests::echo::check_closed(&[(netns, &all)])
+}

@@ -1,0 +1,187 @@
+//! Egress by name: the label `weave.egress`, and `domainNames` (control.md 6.10).
+
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use socket2::SockRef;
+use weave_tests::engine::{GATEWAY, need};
+use weave_tests::lab::netns;
+use weave_tests::name_server::query;
+use weave_tests::policy::{apply, deny_egress, network_policy, report};
+use weave_tests::process::{LIMIT, wait_for};
+
+use super::outside::{METADATA, OTHER, SITE, Site, check_closed, plan, reach};
+
+const DOCKER_DNS: &str = "127.0.0.11:53";
+
+/// Sends a query for a name from a container to every server that it could try, including each port of its loopback.
+fn ask_everywhere(site: &Site<'_>, container: &str, name: &str) -> Result<()> {
+    netns::inside(container, || {
+        let socket = UdpSocket::bind("0.0.0.0:0")?;
+        let mut servers = vec![
+            DOCKER_DNS.to_owned(),
+            format!("{GATEWAY}:53"),
+            format!("{}:53", site.outside.address()),
+        ];
+        for line in std::fs::read_to_string("/proc/thread-self/net/udp")?
+            .lines()
+            .skip(1)
+        {
+            let port = line
+                .split(':')
+                .nth(2)
+                .and_then(|rest| rest.get(..4))
+                .context("no port")?;
+            servers.push(format!("127.0.0.11:{}", u16::from_str_radix(port, 16)?));
+        }
+        for server in servers {
+            let _ = socket.send_to(&query(name), server);
+        }
+        Ok(())
+    })
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
+    plan(2).test("pol-sandbox", |lab| {
+        let site = Site::start(lab)?;
+        let host = site.engine.host();
+        let label = "--net=weave --label=weave.egress=example.org:443,*.example.com:443,db:80";
+        let first = site.engine.sh(&format!(
+            "set -f; docker run --rm {label} box sh -c 'ping -c1 -W1 {OTHER} >/dev/null && echo escaped & echo | busybox nc example.org 443; wait'"
+        ))?;
+        ensure!(first.starts_with("server") && !first.contains("escaped"), "{first}");
+
+        let _neighbours = [site.run("db", "--net=weave")?, site.run("web", "--net=weave")?];
+        let sandbox = site.run("box", &format!("{label} --dns={}", site.outside.address()))?;
+        site.expect("box", &[], &[&format!("{SITE}:443")])?;
+        let by_address = [format!("{}:80", site.address_of("web", "weave")?), format!("{GATEWAY}:443"), format!("{METADATA}:80")];
+        site.expect("box", &["example.org:443", "a.b.example.com:443", "db:80"], &by_address.each_ref().map(String::as_str))?;
+        let by_name = ["example.org:80", "example.com:443", "secret.example.org:443", "web:80", "private.example.com:443", "metadata.example.com:443"];
+        site.expect("box", &[], &by_name)?;
+        let rows = ["box secret.example.org 53/udp DENIED", "box example.org 80/tcp DENIED", "names don't open private"];
+        site.wait_printed("flows --denied box", &rows)?;
+
+        let other = lab.host(2)?;
+        other.launch(&["--ipalloc-init=consensus=1", &host.address().to_string()])?;
+        for to in ["example.org:443", &format!("{SITE}:443"), "db:80"] {
+            wait_for("the verdict on another host", LIMIT, || other.weave(&["policy", "check", "box", to])?.ok().map(Some))?;
+        }
+        other.weave(&["policy", "check", "box", &format!("{OTHER}:443")])?.fails_with(2)?;
+
+        ask_everywhere(&site, &sandbox.netns, "secret.other.example")?;
+        let lasting = reach(&sandbox.netns, &format!("{SITE}:443"))?;
+        site.engine.weave(&["stop"])?.ok()?;
+        ask_everywhere(&site, &sandbox.netns, "secret.other.example")?;
+        check_closed(&sandbox.netns, &[&format!("{OTHER}:443")])?;
+        lasting.request()?;
+        site.launch()?;
+        site.expect("box", &["new.example.com:443"], &["other.example:443"])?;
+        lasting.request()?;
+        ensure!(!site.dns.has_seen("secret"), "an unlisted name has left the host");
+
+        apply(host, &[deny_egress("box", "db")])?;
+        site.expect("box", &["example.org:443"], &["db:80"])?;
+        lasting.request()?;
+        let _typo = site.run("typo", "--net=weave --label=weave.egress=example.org:443,https://example.com")?;
+        site.expect("typo", &[], &["example.org:443", &format!("{SITE}:443")])?;
+        site.wait_printed("doctor", &["weave.egress is malformed"])
+    });
+}
+
+/// Looks a name up, and connects to the last address of the answer.
+fn look_up_and_connect(socket: &UdpSocket, name: &str) -> Result<()> {
+    let mut answer = [0; 512];
+    socket.send(&query(name))?;
+    let length = wait_for("an answer", LIMIT, || Ok(Some(socket.recv(&mut answer)?)))?;
+    let address = Ipv4Addr::from(*answer[..length].last_chunk::<4>().context("no answer")?);
+    ensure!(
+        address.octets()[0] == 198,
+        "{name} has no address: {:?}",
+        &answer[..length]
+    );
+    let stream = TcpStream::connect_timeout(&(address, 443).into(), LIMIT)?;
+    Ok(SockRef::from(&stream).set_linger(Some(Duration::ZERO))?)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn no_connection_is_denied_however_often_the_addresses_of_a_name_change() {
+    plan(1).test("pol-names", |lab| {
+        let site = Site::start(lab)?;
+        let host = site.engine.host();
+        let subject = json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "quiet"}}}});
+        let spec = json!({"tier": "Admin", "priority": 1, "subject": subject, "egress": [{"action": "Accept", "to": [{"domainNames": ["*.example.com"]}]}]});
+        let names = json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "names"}, "spec": spec});
+        apply(host, &[names, network_policy("quiet", "quiet", json!({"policyTypes": ["Egress"]}))])?;
+        let quiet = site.run("quiet", "--net=weave")?;
+        let busy = site.run("busy", "--net=weave --label=weave.egress=*.example.com:443,example.org:443")?;
+        site.expect("quiet", &["many.example.com:443"], &[])?;
+        site.expect("busy", &["example.org:443"], &[])?;
+        let lasting = reach(&busy.netns, &format!("{SITE}:443"))?;
+
+        netns::inside(&busy.netns, || {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            socket.connect(DOCKER_DNS)?;
+            socket.set_read_timeout(Some(LIMIT))?;
+            // A cached answer would repeat an address.
+            (0..10_000).try_for_each(|number| look_up_and_connect(&socket, &format!("n{number}.example.com")))
+        })?;
+        let flows = site.engine.weave(&["flows", "--denied"])?.ok()?;
+        ensure!(!flows.contains("DENIED"), "{flows}");
+        let denied = report(host)?.usage.denied;
+        ensure!(denied.iter().all(|rule| rule.packets == 0), "{denied:?}");
+        lasting.request()?;
+
+        site.expect("quiet", &["many.example.com:443"], &["example.org:443"])?;
+        (1..=100).try_for_each(|last| reach(&quiet.netns, &format!("198.18.1.{last}:443")).map(drop))
+    });
+}
+
+/// Makes a package archive and a repository in the current directory.
+const PUBLISH: &str = r#"
+echo contents > tool.deb
+printf 'Package: tool\nVersion: 1\nArchitecture: all\nFilename: tool.deb\nSize: 9\nSHA256: %s\n' $(sha256sum < tool.deb | cut -d' ' -f1) > Packages
+git init -q repo && cd repo && echo cloned > file && git add file
+git -c user.name=test -c user.email=test@example.org commit -qm first && git update-server-info
+"#;
+/// Fetches from both with the programs of the host.
+const FETCH: &str = r#"
+mkdir -p /tmp /etc/apt/apt.conf.d /var/lib/apt/lists/partial /var/cache/apt/archives/partial /var/lib/dpkg && cd /tmp && : > /var/lib/dpkg/status
+echo 'deb [trusted=yes] http://deb.example.com:8000 ./' > /etc/apt/sources.list
+apt-get -qq update && apt-get -qq download tool && cat tool_1_all.deb
+git clone -q http://example.org:8000/repo/.git && cat repo/file
+git clone -q http://other.example:8000/repo/.git other || echo refused
+"#;
+
+#[test]
+#[ignore = "needs root"]
+fn apt_and_git_work_in_a_sandbox() {
+    plan(1).test("pol-apt-git", |lab| {
+        ["apt-get", "git"].into_iter().try_for_each(need)?;
+        let site = Site::start(lab)?;
+        let files = tempfile::tempdir()?;
+        let directory = files.path().display().to_string();
+        site.outside.sh(&format!("cd {directory}\n{PUBLISH}"))?;
+        let _server = site
+            .outside
+            .spawn(&["busybox", "httpd", "-f", "-p", "8000", "-h", &directory])?;
+        let shared = ["/usr", "/lib", "/lib64"]
+            .into_iter()
+            .filter(|path| std::fs::exists(path).unwrap_or(false));
+        let mounts = String::from_iter(shared.map(|path| format!(" --volume={path}:{path}:ro")));
+        let _sandbox = site.run(
+            "box",
+            &format!("--net=weave --label=weave.egress=deb.example.com:8000,example.org:8000 {mounts}"),
+        )?;
+        let output = site.engine.docker(&["exec", "box", "sh", "-c", FETCH])?;
+        ensure!(output.stdout == "contents\ncloned\nrefused\n", "{output}");
+        site.wait_printed(
+            "policy suggest",
+            &["weave.egress=deb.example.com:8000,example.org:8000"],
+        )
+    });
+}

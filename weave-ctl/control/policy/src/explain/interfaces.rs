@@ -1,0 +1,68 @@
+//! Connections that use other interfaces of a container than those of weave (control.md 6.9).
+
+use std::net::IpAddr;
+
+use super::name_of;
+use crate::world::World;
+
+/// Bridge of the `eth0` that Docker adds for the way out. Its containers can't reach each other over it.
+const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+
+/// Returns the addresses that the container with this address has on secondary ports.
+pub(super) fn secondary_addresses(world: &World, address: IpAddr) -> Vec<IpAddr> {
+    let mut all = world.addresses_beside(address);
+    all.retain(|own| world.secondary.contains_key(own));
+    all
+}
+
+/// Returns the bridge on which two addresses of secondary ports are neighbours.
+pub(super) fn shared_bridge(world: &World, ends: [IpAddr; 2]) -> Option<&str> {
+    let bridge_of = |address| {
+        world
+            .ports
+            .get(&world.port_of(address)?)?
+            .secondary
+            .as_ref()?
+            .bridge
+            .as_deref()
+    };
+    let [first, second] = ends.map(bridge_of);
+    first.filter(|_| first == second)
+}
+
+/// Returns the reasons why packets may fare differently from the verdict on a connection.
+pub(super) fn warnings(world: &World, [source, destination]: [IpAddr; 2], is_separated: bool) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for end in [source, destination] {
+        let own = world.addresses_beside(end);
+        if let Some(names) = own.iter().find_map(|address| world.unfiltered.get(address)) {
+            let name = name_of(world, end);
+            warnings.push(format!(
+                "no rule is enforced on the interface {} of {name}, which has no port on its host",
+                names.join(" and ")
+            ));
+        }
+    }
+    let open_bridge = |ends| shared_bridge(world, ends).filter(|bridge| *bridge != GATEWAY_BRIDGE);
+    if world.secondary.contains_key(&destination)
+        && !world.host.contains(&source)
+        && open_bridge([source, destination]).is_none()
+    {
+        warnings.push(format!(
+            "{destination} is not a weave address, and Docker's firewall normally blocks this client from it"
+        ));
+    }
+    if is_separated {
+        for target in secondary_addresses(world, destination) {
+            if let Some(bridge) = secondary_addresses(world, source)
+                .into_iter()
+                .find_map(|own| open_bridge([own, target]))
+            {
+                warnings.push(format!(
+                    "both containers are also on the bridge {bridge}: check {target} too"
+                ));
+            }
+        }
+    }
+    warnings
+}

@@ -1,0 +1,230 @@
+//! Names and rules for the counts of the kernel, which has only addresses. No I/O.
+
+use std::net::IpAddr;
+
+use weave_common::aggregates::AggregateKey;
+use weave_common::ip_addr;
+use weave_common::policy::UDP;
+use weave_dns_server::lookups::Refused;
+use weave_policy::domains::Resolution;
+use weave_policy::explain::{self, Ruling};
+use weave_policy::workload::Port;
+use weave_policy::world::{Frontend, World};
+use weave_policy::{Direction, sandbox};
+
+use super::Counted;
+use crate::messages::{End, FlowAggregate, Kind};
+
+const NO_RULE: &str = "no rule denies it now; the policy has changed, or one end had just started and its labels were not known yet";
+
+/// Everything that gives addresses their names.
+pub(super) struct Naming<'a> {
+    /// Containers now and as of the previous reading, for those that have just ended.
+    pub(super) worlds: [&'a World; 2],
+    /// Nickname of this host.
+    pub(super) host: &'a str,
+}
+
+impl Counted {
+    pub(super) fn remote(&self) -> IpAddr {
+        ip_addr(self.key.remote)
+    }
+
+    pub(super) fn port(&self) -> Port {
+        Port {
+            protocol: self.key.protocol,
+            number: self.key.port,
+        }
+    }
+
+    pub(super) fn is_at_client(&self) -> bool {
+        self.key.flags & AggregateKey::OUTBOUND != 0
+    }
+
+    pub(super) fn is_denied(&self) -> bool {
+        self.key.flags & AggregateKey::DENIED != 0
+    }
+}
+
+impl Naming<'_> {
+    /// Returns the aggregates of an entry: one for each name that has led the client to the server.
+    pub(super) fn aggregates(&self, counted: &Counted) -> Vec<FlowAggregate> {
+        let mut aggregate = self.aggregate(counted);
+        if aggregate.to.kind != Kind::Outside || counted.names.is_empty() {
+            return vec![aggregate];
+        }
+        // The kernel can't tell sites at one address apart.
+        let shares = counted.names.len() as u64;
+        aggregate.connections = aggregate.connections.div_ceil(shares);
+        aggregate.bytes /= shares;
+        let [world, _] = self.worlds;
+        let by_name = |resolution: &Resolution| {
+            let own = self.own_address(counted).filter(|_| aggregate.rule.is_some());
+            let hint = own.and_then(|own| world.private_address_hint(own, resolution));
+            FlowAggregate {
+                to: End {
+                    address: (!world.accepts(resolution)).then_some(resolution.address),
+                    ..End::named(Kind::Domain, &resolution.name)
+                },
+                near_miss: hint.or_else(|| aggregate.near_miss.clone()),
+                ..aggregate.clone()
+            }
+        };
+        counted.names.iter().map(by_name).collect()
+    }
+
+    /// Returns the aggregate of the queries that WeaveDNS has refused.
+    pub(super) fn refusal(&self, refused: &Refused) -> FlowAggregate {
+        let workload = self
+            .worlds
+            .iter()
+            .find_map(|world| world.workload(refused.client));
+        FlowAggregate {
+            from: workload.map_or_else(|| End::named(Kind::Container, &refused.client), End::of),
+            to: End::named(Kind::Domain, &refused.name),
+            port: Port {
+                protocol: UDP,
+                number: weave_dns_server::server::PORT,
+            },
+            denied: true,
+            at_client: true,
+            connections: refused.queries,
+            probes: 0,
+            answered: false,
+            is_counted_by_pods: false,
+            bytes: 0,
+            idle_seconds: 0,
+            rule: Some(sandbox::UNLISTED_NAME.to_owned()),
+            is_audit: false,
+            near_miss: None,
+        }
+    }
+
+    fn aggregate(&self, counted: &Counted) -> FlowAggregate {
+        let [world, _] = self.worlds;
+        let remote = self.remote_end(counted);
+        let local = self.local_end(counted, remote.kind);
+        let why = self.objection(counted);
+        let is_audit = why.as_ref().is_some_and(Ruling::is_audit);
+        let (rule, near_miss) = match why {
+            Some(ruling) => (Some(ruling.reason), ruling.near_miss),
+            None => (counted.is_denied().then(|| NO_RULE.to_owned()), None),
+        };
+        let (from, to) = if counted.is_at_client() {
+            (local, remote)
+        } else {
+            (remote, local)
+        };
+        FlowAggregate {
+            is_counted_by_pods: to.kind == Kind::Service
+                && world.is_service_of_pods(counted.remote(), counted.port()),
+            from,
+            to,
+            port: counted.port(),
+            denied: counted.is_denied(),
+            at_client: counted.is_at_client(),
+            connections: counted.counts.connections,
+            probes: counted.is_probe.into(),
+            answered: counted.counts.accepted > 0,
+            bytes: counted.counts.bytes,
+            idle_seconds: 0,
+            rule,
+            is_audit,
+            near_miss,
+        }
+    }
+
+    /// The port counts before kube-proxy translates. Denied packets are counted afterwards.
+    fn service(&self, counted: &Counted) -> Option<&Frontend> {
+        let [world, _] = self.worlds;
+        let service = world.services.get(&(counted.remote(), counted.port()));
+        service.filter(|_| counted.is_at_client() && !counted.is_denied())
+    }
+
+    fn own_address(&self, counted: &Counted) -> Option<IpAddr> {
+        let ports = self
+            .worlds
+            .iter()
+            .filter_map(|world| world.ports.get(&counted.key.ifindex));
+        ports
+            .flat_map(|port| &port.addresses)
+            .copied()
+            .find(|own| own.is_ipv4() == counted.remote().is_ipv4())
+    }
+
+    fn local_end(&self, counted: &Counted, other: Kind) -> End {
+        let ifindex = counted.key.ifindex;
+        let primary = self.worlds.iter().find_map(|world| {
+            let primary = world.ports.get(&ifindex)?.secondary.as_ref()?.primary?;
+            world.ports.get(&primary)?.addresses.first().copied()
+        });
+        // Another container counts the same traffic by the address that it sees.
+        let address = primary
+            .filter(|_| other != Kind::Container)
+            .or(self.own_address(counted));
+        let workload = self
+            .worlds
+            .iter()
+            .find_map(|world| world.ports.get(&ifindex)?.workload.as_deref());
+        let end = match (workload, address) {
+            (Some(workload), _) => End::of(workload),
+            (None, Some(address)) => End::named(Kind::Container, &address),
+            (None, None) => End::named(Kind::Container, &"(ended)"),
+        };
+        End {
+            address: address.filter(|_| end.selector.is_empty()),
+            ..end
+        }
+    }
+
+    fn remote_end(&self, counted: &Counted) -> End {
+        let [world, _] = self.worlds;
+        let address = counted.remote();
+        let end = match (
+            self.service(counted),
+            self.worlds.iter().find_map(|world| world.workload(address)),
+        ) {
+            (Some(service), _) => End {
+                namespace: service.namespace.clone(),
+                ..End::named(Kind::Service, &service.name)
+            },
+            (None, Some(workload)) => End::of(workload),
+            (None, None) if world.host.contains(&address) => End::named(Kind::Host, &self.host),
+            (None, None) => End::named(Kind::Outside, &address),
+        };
+        let needs_no_rule =
+            end.kind == Kind::Host && counted.is_at_client() && world.is_exempt(address, counted.port());
+        End {
+            address: (end.selector.is_empty() && !needs_no_rule).then_some(address),
+            ..end
+        }
+    }
+
+    /// Returns the rule that denies the traffic, or would without audit mode.
+    fn objection(&self, counted: &Counted) -> Option<Ruling> {
+        let own = self.own_address(counted)?;
+        let world = self
+            .worlds
+            .into_iter()
+            .find(|world| world.ports.contains_key(&counted.key.ifindex))?;
+        if let Some(service) = self.service(counted) {
+            let mut backends = service.backends.iter();
+            return backends
+                .find_map(|(to, port)| explain::objection(world, Direction::Egress, [own, *to], *port));
+        }
+        let ends = [own, counted.remote()];
+        let direction = if counted.is_at_client() {
+            Direction::Egress
+        } else {
+            Direction::Ingress
+        };
+        let is_fitting = |ruling: &Ruling| counted.is_forwarded || counted.is_denied() != ruling.is_audit();
+        match explain::objection(world, direction, ends, counted.port()).filter(is_fitting) {
+            // The server's objection counts if its host does not tell of the aggregate.
+            None if counted.is_at_client() && !counted.is_denied() => {
+                explain::later_objection(world, ends, counted.port())
+            }
+            found => found,
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Suggestions that name outside servers by their domains.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_common::policy::TCP;
+use weave_policy::domains::DomainPattern;
+use weave_policy::workload::{Labels, Port, has_ports, protocol_name};
+
+use super::{Rules, matching, namespace_selector};
+use crate::messages::{End, FlowAggregate, Kind};
+
+/// Maximum number of rules in a ClusterNetworkPolicy, and of the entries of each list in a rule.
+const MAX_ITEMS: usize = 25;
+
+impl End {
+    /// Returns whether a rule can allow it by its name. The client chooses that name, and must not get a wildcard for it.
+    pub(super) fn is_public_domain(&self) -> bool {
+        self.address.is_none() && self.is_valid_domain()
+    }
+
+    fn is_valid_domain(&self) -> bool {
+        self.kind == Kind::Domain && !self.name.contains('*') && self.name.parse::<DomainPattern>().is_ok()
+    }
+}
+
+/// Returns the documents that let a service reach these ports, by domain name. A NetworkPolicy can't name domains, and
+/// overrules the tier `Baseline`. So they have the last priority of the tier `Admin`, where earlier Deny rules still win.
+pub(super) fn documents(name: &str, namespace: &str, selector: &Labels, domains: &Rules) -> Vec<String> {
+    let mut by_port = BTreeMap::<Port, Vec<String>>::new();
+    for (domain, ports) in domains {
+        for port in ports {
+            by_port
+                .entry(*port)
+                .or_default()
+                .push(format!("      - \"{domain}\"\n"));
+        }
+    }
+    let mut rules = Vec::new();
+    for (Port { protocol, number }, domains) in by_port {
+        let protocol = protocol_name(protocol);
+        rules.extend(domains.chunks(MAX_ITEMS).map(|domains| {
+            format!(
+                "  - action: Accept\n    to:\n    - domainNames:\n{}    protocols: [{{{protocol}: {{destinationPort: {{number: {number}}}}}}}]\n",
+                domains.concat()
+            )
+        }));
+    }
+    let document = |(rules, count): (&[String], usize)| {
+        let suffix = if count == 1 {
+            String::new()
+        } else {
+            format!(".{count}")
+        };
+        format!(
+            "apiVersion: policy.networking.k8s.io/v1alpha2\nkind: ClusterNetworkPolicy\nmetadata: {{name: {name}.{}{suffix}}}\nspec:\n  \
+             tier: Admin\n  priority: 1000\n  subject:\n    pods:\n      namespaceSelector: {}\n      podSelector: {}\n  egress:\n{}",
+            namespace.replace('_', "--"),
+            namespace_selector(namespace),
+            matching(selector),
+            rules.concat(),
+        )
+    };
+    rules.chunks(MAX_ITEMS).zip(1..).map(document).collect()
+}
+
+/// Returns a value of the label `weave.egress` for each service among `subjects` that has connected to a domain.
+pub(super) fn labels(subjects: &[&End], aggregates: &[FlowAggregate]) -> BTreeMap<String, String> {
+    let subjects = BTreeSet::from_iter(subjects.iter().map(|end| end.folded()));
+    let mut needed = BTreeMap::<End, Vec<&FlowAggregate>>::new();
+    for aggregate in aggregates
+        .iter()
+        .filter(|one| !one.denied && one.answered && !one.is_only_probed())
+    {
+        needed.entry(aggregate.from.folded()).or_default().push(aggregate);
+    }
+    needed
+        .retain(|client, all| subjects.contains(client) && all.iter().any(|one| one.to.kind == Kind::Domain));
+    let label = |(client, all): (End, Vec<&FlowAggregate>)| {
+        let entries = BTreeSet::from_iter(all.into_iter().flat_map(entries));
+        (client.to_string(), Vec::from_iter(entries).join(","))
+    };
+    needed.into_iter().map(label).collect()
+}
+
+/// Returns the entries of the label that allow an aggregate.
+fn entries(FlowAggregate { from, to, port, .. }: &FlowAggregate) -> Vec<String> {
+    let mut destinations = Vec::new();
+    if to.kind == Kind::Container {
+        let is_compose = to.selector.contains_key(weave_policy::workload::COMPOSE_SERVICE);
+        let name = if is_compose && from.namespace == to.namespace {
+            &to.service
+        } else {
+            &to.name
+        };
+        destinations.push(name.clone());
+    } else {
+        destinations.extend(to.is_valid_domain().then(|| to.name.clone()));
+        destinations.extend(to.address.map(|ip| {
+            if ip.is_ipv4() {
+                ip.to_string()
+            } else {
+                format!("[{ip}]")
+            }
+        }));
+    }
+    let port = match port.protocol {
+        TCP => port.number.to_string(),
+        protocol if has_ports(protocol) => port.to_string(),
+        _ => "icmp".to_owned(),
+    };
+    destinations
+        .into_iter()
+        .map(|destination| format!("{destination}:{port}"))
+        .collect()
+}
