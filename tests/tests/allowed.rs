@@ -1,13 +1,14 @@
 //! Allowed addresses: with host keys, a member neither uses nor diverts the addresses of other hosts.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use weave_tests::lab::{Host, Lab, Options, Plan, netns};
+use weave_tests::lab::{Container, Host, Lab, Options, Plan, netns};
 use weave_tests::packets::{self, Sender, TAG};
 use weave_tests::process::{LIMIT, wait_for};
 
+use crate::on_demand::{star, wait_idle};
 use crate::sources::wait_doctor;
 
 const IPV4: u16 = 0x0800;
@@ -167,4 +168,118 @@ fn a_router_works_while_its_host_has_a_grant() {
             .ok()?;
         wait_for("the end of the grant", LIMIT, || Ok(client.no_ping(BEHIND).ok()))
     });
+}
+
+/// Waits until the neighbour cache of `client` has the MAC address of `holder`. Nothing is sent, so only an announcement can
+/// bring that about.
+fn wait_announced(client: &Container, address: Ipv4Addr, holder: &Container) -> Result<()> {
+    let mac = mac_text(packets::mac(holder.netns(), "ethwe")?);
+    wait_for("the announcement", LIMIT, || {
+        let entry = client
+            .exec(&["ip", "neighbour", "show", &address.to_string()])?
+            .ok()?;
+        ensure!(entry.contains(&mac), "{entry}");
+        Ok(Some(()))
+    })
+}
+
+/// Gives `client` a wrong MAC address for an address, which it does not verify before it sends a packet.
+fn make_stale(client: &Container, address: Ipv4Addr) -> Result<()> {
+    let line = format!("ip neighbour replace {address} lladdr 02:00:00:00:00:07 nud stale dev ethwe");
+    client.exec(&["sh", "-c", &line])?.ok().map(drop)
+}
+
+/// Checks that the outer hosts of a [`star`] resolve each other's addresses without the hub, which could otherwise forge
+/// or drop their messages.
+fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
+    const FLOATING: Ipv4Addr = Ipv4Addr::new(10, 35, 0, 100);
+    lab.launch_all(&["--full-mesh-limit=2", "--ipv6"])?;
+    let (first, hub, last) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+    for host in [hub, last] {
+        lab.grant(host, &format!("{FLOATING}/32"))?;
+    }
+    let (client, _) = first.attached("client")?;
+    let (witness, _) = hub.attached("witness")?;
+    let master = last.container("master")?;
+    last.attach(&master, &[&format!("--allow-source={FLOATING}")])?;
+    let (server, address) = last.attached("server")?;
+    wait_idle(lab)?;
+
+    // A failover reaches a client whose host has had no path to the new master.
+    make_stale(&client, FLOATING)?;
+    master
+        .exec(&["ip", "address", "add", &FLOATING.to_string(), "dev", "ethwe"])?
+        .ok()?;
+    let raw = Sender::open(master.netns(), "ethwe")?;
+    let gratuitous = packets::arp_request(raw.mac, FLOATING, FLOATING);
+    raw.send([0xff; 6], &packets::tagged(&[], ARP, &gratuitous))?;
+    wait_announced(&client, FLOATING, &master)?;
+    let _pings = client.spawn(&["ping", "-qi", "0.2", &FLOATING.to_string()])?;
+    for (from, to) in [(first, last), (last, first)] {
+        from.wait_connection_to(to, &["path=direct", &format!("{state} {}", to.peer_name())])?;
+    }
+
+    let ipv6 = "ip -6 -o address show dev ethwe scope global | awk -F '[ /]+' '{print $4}'";
+    let ipv6: IpAddr = server.exec(&["sh", "-c", ipv6])?.ok()?.trim().parse()?;
+    client.exec(&["ip", "neighbour", "flush", "dev", "ethwe"])?.ok()?;
+    for target in [address.into(), ipv6, FLOATING.into()] {
+        client.wait_ping(target)?;
+    }
+
+    // No host answers a probe from its own table. One that went through the hub would arrive there before the marker.
+    let wiretap = Sender::open(witness.netns(), "ethwe")?;
+    let asker = Sender::open(client.netns(), "ethwe")?;
+    let [probe, marker] = [address, FLOATING].map(|target| {
+        let request = packets::arp_request(asker.mac, Ipv4Addr::UNSPECIFIED, target);
+        packets::tagged(&[], ARP, &request)
+    });
+    asker.send([0xff; 6], &probe)?;
+    asker.send([0xff; 6], &marker)?;
+    let arrived = wait_for("a probe at the hub", LIMIT, || {
+        let frame = wiretap.receive()?;
+        Ok([&probe, &marker].into_iter().find(|sent| frame.ends_with(sent)))
+    })?;
+    ensure!(
+        *arrived == marker,
+        "the hub has got a request for an address of another host"
+    );
+
+    last.detach(&server, &[])?;
+    make_stale(&client, address)?;
+    let recreated = last.container("recreated")?;
+    last.attach(&recreated, &[&format!("{address}/12")])?;
+    wait_announced(&client, address, &recreated)?;
+    client.wait_ping(address)?;
+
+    // The address moves to another host.
+    last.detach(&recreated, &[])?;
+    let moved = hub.container("moved")?;
+    wait_for("the move", LIMIT, || {
+        hub.attach(&moved, &[&format!("{address}/12")]).map(Some)
+    })?;
+    client.wait_ping(address)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn addresses_resolve_without_the_tree_with_bpf() {
+    let plan = star(|| Options::new().arg("--no-esp"));
+    plan.dual_stack()
+        .test("resolve-bpf", |lab| check_resolution(lab, "sleeve"));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn addresses_resolve_without_the_tree_without_bpf() {
+    let plan = star(|| Options::new().no_fastdp());
+    plan.dual_stack()
+        .test("resolve-user", |lab| check_resolution(lab, "sleeve"));
+}
+
+#[test]
+#[ignore = "needs root, ESP"]
+fn addresses_resolve_without_the_tree_over_esp() {
+    let plan = star(Options::new);
+    plan.dual_stack()
+        .test("resolve-esp", |lab| check_resolution(lab, "fastdp"));
 }

@@ -5,9 +5,9 @@ use weave_tests::endpoints::attach_all;
 use weave_tests::lab::{Host, Lab, Options, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
-/// Returns three hosts of which the outer two are connected only to the one in the middle.
-fn star() -> Plan {
-    let outer = || Options::new().arg("--conn-limit=1");
+/// Returns three hosts of which the outer two have these options, and are connected only to the one in the middle.
+pub(crate) fn star(options: impl Fn() -> Options) -> Plan {
+    let outer = || options().arg("--conn-limit=1");
     Plan::mesh(3).host_options(1, outer()).host_options(3, outer())
 }
 
@@ -16,7 +16,7 @@ fn counter(host: &Host, name: &str) -> Result<u64> {
     sleeve.counters.get(name).copied().context("no counter")
 }
 
-fn wait_idle(lab: &Lab) -> Result<()> {
+pub(crate) fn wait_idle(lab: &Lab) -> Result<()> {
     for (from, to) in [(1, 3), (3, 1)] {
         let peer = lab.host(to)?.peer_name();
         wait_for("an idle peer", LIMIT, || {
@@ -30,7 +30,7 @@ fn wait_idle(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn the_first_packet_of_a_pair_waits_for_its_keys_and_opens_a_direct_path() {
-    star().test("on-demand", |lab| {
+    star(Options::new).test("on-demand", |lab| {
         lab.launch_all(&["--full-mesh-limit=2"])?;
         let ends = attach_all(lab)?;
         wait_idle(lab)?;
@@ -39,7 +39,6 @@ fn the_first_packet_of_a_pair_waits_for_its_keys_and_opens_a_direct_path() {
         ensure!(hosts.stdout.contains(" idle "), "{hosts}");
 
         ends[0].container.wait_ping(ends[2].ip)?;
-        // If the address has to be asked for, the request is flooded, and the reply is the first to need a path.
         let held = counter(first, "held")? + counter(last, "held")?;
         ensure!(held > 0, "no frame has waited");
         for host in [first, last] {

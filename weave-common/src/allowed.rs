@@ -141,6 +141,7 @@ enum Kind {
     Solicitation,
     /// Neighbour advertisement or duplicate address detection, both of which claim their target.
     Claim,
+    RouterSolicitation,
     /// Router advertisement or redirect.
     Router,
 }
@@ -169,6 +170,18 @@ pub enum Route<Host> {
     Refused,
 }
 
+/// Hosts that need an ARP or neighbour discovery message with a group MAC address. Such a message changes neighbour caches, so
+/// its origin sends each copy itself, even in a partial mesh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Audience {
+    /// The message is a request, for the hosts that may use this address.
+    Holders(Ipv6),
+    /// The message is an announcement, for the hosts that may be sending to this address.
+    Clients(Ipv6),
+    /// The message is a router advertisement.
+    All,
+}
+
 /// Weight of a frame's claim to its source MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Authority {
@@ -178,7 +191,8 @@ pub enum Authority {
     Relayed,
     /// The frame comes from its origin.
     Direct,
-    /// The frame was admitted by a grant. Only its MAC address tells which of the hosts with that grant is using it.
+    /// The frame comes from its origin, and was admitted by a grant. Only its MAC address tells which of the hosts with that
+    /// grant is using it.
     Granted,
 }
 
@@ -187,10 +201,10 @@ impl Authority {
     #[must_use]
     #[inline(always)]
     pub fn of(is_granted: bool, is_relayed: bool) -> Self {
-        if is_granted {
-            Self::Granted
-        } else if is_relayed {
+        if is_relayed {
             Self::Relayed
+        } else if is_granted {
+            Self::Granted
         } else {
             Self::Direct
         }
@@ -292,13 +306,13 @@ impl Packet {
     fn read_icmpv6(&mut self, frame: &(impl Frame + ?Sized), at: usize, mac: [u16; 3]) -> Option<Kind> {
         let kind = match frame.read(at)? {
             ROUTER_ADVERTISEMENT | REDIRECT => return Some(Kind::Router),
-            ROUTER_SOLICITATION => Kind::Ip,
+            ROUTER_SOLICITATION => Kind::RouterSolicitation,
             NEIGHBOUR_SOLICITATION if !is_unspecified(self.source) => Kind::Solicitation,
             NEIGHBOUR_SOLICITATION | NEIGHBOUR_ADVERTISEMENT => Kind::Claim,
             _ => return Some(Kind::Ip),
         };
         let mut options = at + ICMPV6_LEN;
-        if kind != Kind::Ip {
+        if kind != Kind::RouterSolicitation {
             self.target = frame.read(options).filter(|target| !is_ipv4(*target))?;
             options += size_of::<Ipv6>();
         }
@@ -336,12 +350,33 @@ impl Packet {
         (self.kind != Kind::Invalid && !self.has_group_mac && !is_on_link).then_some(ip)
     }
 
-    /// Returns whether `origin` may have sent the frame. `is_relayed`: another host has passed it on, which only floods allow.
+    /// Returns the hosts that need the frame; `None` unless it is ARP or neighbour discovery with a group MAC address.
+    #[must_use]
+    #[inline(always)]
+    pub fn audience(&self) -> Option<Audience> {
+        if !self.has_group_mac {
+            return None;
+        }
+        Some(match self.kind {
+            Kind::Invalid | Kind::Other | Kind::Ip => return None,
+            Kind::Arp if self.is_gratuitous() => Audience::Clients(self.source),
+            Kind::Arp => Audience::Holders(self.destination),
+            Kind::Claim if !is_unspecified(self.source) => Audience::Clients(self.target),
+            Kind::Claim | Kind::Solicitation => Audience::Holders(self.target),
+            // Routers have a grant for the link-local addresses.
+            Kind::RouterSolicitation => Audience::Holders(self.source),
+            Kind::Router => Audience::All,
+        })
+    }
+
+    /// Returns whether `origin` may have sent the frame. `is_relayed`: another host has passed it on, which only floods without
+    /// an [`Audience`] allow.
     #[must_use]
     #[inline(always)]
     pub fn admit<T: Table>(&self, table: &T, origin: T::Host, is_relayed: bool) -> Admission {
         let is_flood = self.is_flood(table);
-        if self.kind == Kind::Invalid || is_relayed && !is_flood {
+        let may_be_relayed = is_flood && self.audience().is_none();
+        if self.kind == Kind::Invalid || is_relayed && !may_be_relayed {
             return Admission::Refused;
         }
         if self.kind == Kind::Other {
@@ -373,6 +408,13 @@ impl Packet {
         let holds = |host: &T::Host| table.owns(*host, ip) || table.is_granted(*host, ip);
         let host = by_mac.filter(holds).or_else(|| table.holder(ip));
         host.map_or(Route::Refused, Route::To)
+    }
+
+    /// Returns whether an ARP message is aimed at no other address than its sender's.
+    #[inline(always)]
+    fn is_gratuitous(&self) -> bool {
+        let target = self.destination;
+        target[1] == self.source[1] || is_unspecified(target) || is_multicast(target)
     }
 
     #[inline(always)]

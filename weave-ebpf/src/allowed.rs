@@ -14,7 +14,7 @@ use aya_ebpf::programs::TcContext;
 use bytemuck::Pod;
 use network_types::eth::EthHdr;
 use network_types::ip::Ipv6Hdr;
-use weave_common::allowed::{Admission, Authority, Entry, Frame, Key, Packet, Route, Table};
+use weave_common::allowed::{Admission, Audience, Authority, Entry, Frame, Key, Packet, Route, Table};
 use weave_common::{Config, Ipv6, MAX_PEERS, MacEntry, Refusal};
 
 use crate::flow_cache::Entry::{Hit, Miss};
@@ -158,6 +158,17 @@ pub fn is_hidden(ctx: &TcContext, neighbour: u32) -> bool {
     is_hidden
 }
 
+/// Returns [`ALL`] if a flood follows the spanning tree, which ARP and neighbour discovery do not in a partial mesh. For these
+/// it returns the peer that owns the requested address, or else [`NOBODY`].
+#[inline(always)]
+pub fn flood_route(ctx: &TcContext, config: &Config) -> u32 {
+    if !is_on(config) || !relays_floods(config) {
+        return ALL;
+    }
+    parse(ctx, 0);
+    route_flood(config.short_id)
+}
+
 /// Frame that begins at byte `start` of a packet.
 struct Inner {
     ctx: TcContext,
@@ -266,6 +277,20 @@ extern "C" fn route_packet(by_mac: u32) -> u32 {
         Route::ByMac => by_mac,
         Route::To(peer) => peer,
         Route::Refused => NOBODY,
+    }
+}
+
+/// Returns the result of [`flood_route`] for `PACKET`.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn route_flood(own_id: u32) -> u32 {
+    match PACKET.get(0).and_then(Packet::audience) {
+        None => ALL,
+        Some(Audience::Holders(ip)) => match Trie.holder(ip) {
+            Some(peer) if peer != own_id && Trie.owns(peer, ip) => peer,
+            _ => NOBODY,
+        },
+        Some(Audience::Clients(_) | Audience::All) => NOBODY,
     }
 }
 

@@ -2,16 +2,34 @@
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
-use weave_common::{FLOOD_SLEEVE, MAX_FLOOD_HOPS, NextHop, ROUTED};
+use weave_common::{Config, FLOOD_SLEEVE, MAX_FLOOD_HOPS, NextHop, ROUTED};
 
 use crate::encap::set_key;
 use crate::maps::{FLOODS, count, usable_next_hop};
+use crate::outer::TTL;
 use crate::packet::{ETH_LEN, priority, set_priority, set_tc_index, tc_index, vni};
 use crate::{allowed, multicast, sleeve};
 
 /// Value of `from` for a flood that needs no check against the tree: it begins on this host, or userspace has checked
 /// it.
 pub const CHECKED: u32 = 0;
+
+/// Sends the copies of a flood that begins on this host. The caller must drop the frame.
+#[inline(always)]
+pub fn start(ctx: &TcContext, config: &Config) {
+    let origin = config.short_id;
+    let owner = allowed::flood_route(ctx, config);
+    if owner == allowed::ALL {
+        return send_copies(ctx, origin, CHECKED, TTL);
+    }
+    set_tc_index(ctx, ROUTED);
+    // An owner on the fast path is asked even while no daemon runs. Userspace sends all other copies.
+    if owner != allowed::NOBODY {
+        // SAFETY: a call within BPF, with the context of this program.
+        unsafe { flood_copy(ctx.skb.skb, owner, origin, TTL.into()) };
+    }
+    copy_to_sleeve(ctx, None, origin);
+}
 
 /// Sends a copy of the frame to each next hop in the tree of `origin`, if `from` is the neighbour that passes floods of
 /// `origin` on to this host. Floods from other neighbours could go round in circles (wire.md 12.13).

@@ -102,7 +102,7 @@ pub fn deliver(
             }
             return redirect_peer(ctx, port);
         }
-    } else if is_for_group || !is_checked {
+    } else if !is_checked || is_for_group && allowed::flood_route(ctx, config) == allowed::ALL {
         count!(flood_relay);
         match transport {
             // The TTL decreases, so that a loop ends (wire.md 12.13).

@@ -60,7 +60,7 @@ pub fn from_bridge(ctx: &TcContext) -> i32 {
         // Only the copies are sent; the original is dropped.
         allowed::ALL => {
             count!(flood);
-            flood::send_copies(ctx, config.short_id, flood::CHECKED, TTL);
+            flood::start(ctx, config);
         }
         allowed::NOBODY => {}
         peer if peer == config.short_id => count!(ctx, drop_local_destination),

@@ -41,6 +41,13 @@ impl AllowedAddresses {
         self.owner(address) == Some(host) || self.is_granted(host, address)
     }
 
+    /// Returns all hosts that may use an address.
+    #[must_use]
+    pub fn holders(&self, address: IpAddr) -> BTreeSet<PeerName> {
+        let grants = self.grants.iter().filter(|(_, prefix)| prefix.contains(address));
+        grants.map(|(host, _)| *host).chain(self.owner(address)).collect()
+    }
+
     /// Returns whether floods from an address are kept from a host.
     #[must_use]
     pub fn is_hidden(&self, host: PeerName, source: IpAddr) -> bool {

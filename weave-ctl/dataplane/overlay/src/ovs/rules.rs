@@ -302,6 +302,10 @@ impl Rules {
         if ttl == 0 {
             return decision;
         }
+        // With host keys, sleeve sends ARP and neighbour discovery to hosts that are no neighbours (wire.md 13.11).
+        if self.tables.shares_tree && src == self.own_id {
+            decision.to_sleeve = Some(Peers { dst: src, src });
+        }
         let tree = self.tables.floods.get(&src).into_iter();
         for neighbour in tree.flat_map(|tree| tree.hops.iter().take(tree.count as usize)) {
             let dst = u32::from(*neighbour);

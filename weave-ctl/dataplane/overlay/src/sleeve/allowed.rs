@@ -2,17 +2,20 @@
 //! that no BPF program checks (wire.md 13.11).
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use weave_common::allowed::{Admission, Authority, Packet, Route, Table};
+use weave_common::allowed::{Admission, Audience, Authority, Packet, Route, Table};
 use weave_common::{Ipv6, ip_addr};
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
+use super::frame_sender::Delivery;
 use super::shared::ThreadContext;
+use super::snapshot::Snapshot;
+use super::{FrameSource, NextHop};
 
 /// Latest address that each known host has lacked, with the time.
 #[derive(Default)]
@@ -45,6 +48,47 @@ pub(crate) fn parse(frame: &[u8]) -> Packet {
     let mut packet = Packet::default();
     packet.read(frame);
     packet
+}
+
+/// Returns whether a flood stays off the spanning tree, because its origin sends the [`direct_copies`].
+pub(crate) fn bypasses_tree(snapshot: &Snapshot, frame: &[u8]) -> bool {
+    snapshot.allowed.is_some() && snapshot.tables.shares_tree && parse(frame).audience().is_some()
+}
+
+/// Returns the peers that get a flood of this host from end to end; `None` if the flood follows the spanning tree.
+pub(crate) fn direct_copies(
+    snapshot: &Snapshot,
+    context: &ThreadContext,
+    frame: &[u8],
+) -> Option<(BTreeSet<PeerName>, Delivery)> {
+    let tables = &snapshot.tables;
+    let allowed = snapshot.allowed.as_deref().filter(|_| tables.shares_tree)?;
+    let packet = parse(frame);
+    let open = tables.unicast.keys().copied();
+    let (mut peers, delivery) = match packet.audience()? {
+        Audience::Holders(ip) => {
+            let mut holders = allowed.holders(ip_addr(ip));
+            // The BPF programs have sent this copy.
+            if context.source == FrameSource::Bpf
+                && let Some(owner) = allowed.owner(ip_addr(ip))
+                && let Some(NextHop::Vxlan { .. }) = tables.unicast.get(&owner)
+            {
+                holders.remove(&owner);
+            }
+            (holders, Delivery::Unicast)
+        }
+        // Packets reach the only holder of an address even with a stale MAC address, so no path is opened for it.
+        Audience::Clients(ip) if allowed.holders(ip_addr(ip)).len() < 2 => {
+            (open.collect(), Delivery::Announcement)
+        }
+        Audience::Clients(_) | Audience::All => {
+            let idle = tables.on_demand.iter().copied();
+            (open.chain(idle).collect(), Delivery::Unicast)
+        }
+    };
+    let source = ip_addr(packet.source());
+    peers.retain(|peer| *peer != context.own_name && !allowed.is_hidden(*peer, source));
+    Some((peers, delivery))
 }
 
 /// Checks the frames of one thread, and counts the refusals.

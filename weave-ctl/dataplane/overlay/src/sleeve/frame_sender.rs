@@ -26,6 +26,8 @@ pub(crate) enum Delivery {
     Flood,
     /// It leads to their destination.
     Unicast,
+    /// They announce an address, which does not keep an idle path open.
+    Announcement,
 }
 
 /// Handling of a frame, depending on its length and the path.
@@ -161,6 +163,9 @@ impl FrameSender {
         let Some(tree) = snapshot.tables.floods.get(&peers.src) else {
             return;
         };
+        if allowed::bypasses_tree(snapshot, frames.head()) {
+            return;
+        }
         let group = multicast::group(frames.head()).map(ip_addr);
         // A neighbour that passes floods on needs all of them.
         let scopes = snapshot.allowed.as_ref().filter(|_| !snapshot.tables.shares_tree);
@@ -214,8 +219,13 @@ impl FrameSender {
                     };
                     let count = frames.count() as u64;
                     let bytes: u64 = (0..frames.count()).map(|index| frames.len(index) as u64).sum();
-                    // Every host floods now and then, which is no reason for all pairs to punch holes.
-                    if delivery == Delivery::Unicast || connection.state.transport != Transport::Relay {
+                    let is_traffic = match delivery {
+                        Delivery::Unicast => true,
+                        // Every host floods now and then, which is no reason for all pairs to punch holes.
+                        Delivery::Flood => connection.state.transport != Transport::Relay,
+                        Delivery::Announcement => false,
+                    };
+                    if is_traffic {
                         connection.peer.frames.count_sent(count, bytes);
                     }
                     let resolved = match connection.state.transport {

@@ -138,6 +138,8 @@ impl Outgoing {
                 _ => (dst != own_name).then_some(dst),
             };
             self.send_checked(snapshot, by_mac, frames);
+        } else if dst == own_name && src == own_name {
+            self.flood(snapshot, frames);
         } else if dst == own_name {
             self.sender.flood(snapshot, peers, frames);
         } else {
@@ -163,7 +165,24 @@ impl Outgoing {
             (Route::To(dst), _) | (Route::ByMac, Some(dst)) => {
                 self.unicast(snapshot, PeerPair { src, dst }, frames)
             }
-            (Route::ByMac, None) => self.sender.flood(snapshot, PeerPair { src, dst: src }, frames),
+            (Route::ByMac, None) => self.flood(snapshot, frames),
+        }
+    }
+
+    /// Sends the copies of a flood that begins on this host.
+    fn flood(&mut self, snapshot: &Snapshot, frames: &Frames<'_>) {
+        let context = &self.sender.context;
+        let src = context.own_name;
+        let Some((recipients, delivery)) = allowed::direct_copies(snapshot, context, frames.head()) else {
+            return self.sender.flood(snapshot, PeerPair { src, dst: src }, frames);
+        };
+        context.counters.flood_copies.add(recipients.len() as u64);
+        for dst in recipients {
+            let peers = PeerPair { src, dst };
+            match snapshot.tables.unicast.get(&dst) {
+                Some(next_hop) => self.sender.send(snapshot, *next_hop, peers, frames, delivery),
+                None => self.unicast(snapshot, peers, frames),
+            }
         }
     }
 

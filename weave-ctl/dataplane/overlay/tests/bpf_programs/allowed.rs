@@ -270,6 +270,7 @@ fn a_frame_is_accepted_only_from_a_host_that_may_use_its_source() {
             (BROADCAST, THEIRS, OURS, false),
             (BROADCAST, OTHERS, "239.1.1.1", false),
             (BROADCAST, THEIRS, "239.1.1.1", true),
+            (BROADCAST, FLOATING, "224.0.0.18", true),
             (BROADCAST, THEIRS, "10.47.255.255", true),
         ] {
             let frame = packet(dst, REMOTE_MAC, source, destination);
@@ -337,4 +338,67 @@ fn a_packet_goes_to_the_holder_of_its_destination_wherever_its_mac_is() {
     host.datapath.apply(&host.tables).unwrap();
     assert_eq!(host.peer_for(REMOTE_MAC, OTHERS), None);
     assert_eq!(host.peer_for(REMOTE_MAC, THEIRS), Some(THEIR_ID));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn arp_and_neighbour_discovery_count_only_from_their_origin() {
+    let mut host = Host::new("allowed-relayed");
+    host.tables.shares_tree = true;
+    host.datapath.apply(&host.tables).unwrap();
+    let to_all = |source, payload: &[u8]| {
+        let mut frame = ipv6_with(source, 58, payload);
+        frame[..12].copy_from_slice([BROADCAST, OTHER_MAC].as_flattened());
+        frame[38..54].copy_from_slice(&octets("ff02::1"));
+        frame
+    };
+    let message = |source, kind, target| to_all(source, &icmpv6(kind, target, OTHER_MAC));
+    let request = arp(BROADCAST, OTHER_MAC, THEIRS, OURS);
+    let tagged = [&request[..12], &[0x81, 0, 0, 0], &request[12..]].concat();
+    for (what, frame) in [
+        ("request", request),
+        ("tagged", tagged),
+        ("gratuitous", arp(BROADCAST, OTHER_MAC, FLOATING, FLOATING)),
+        ("solicitation", message("fd00::101", 135, "fd00::1")),
+        ("duplicate address detection", message("::", 135, "fd00::101")),
+        ("advertisement", message("fd00::101", 136, "fd00::101")),
+        (
+            "router solicitation",
+            to_all("fd00::101", &[133, 0, 0, 0, 0, 0, 0, 0]),
+        ),
+        ("router advertisement", message("fe80::7", 134, "::")),
+    ] {
+        host.fixture.maps.set_mac(MacKey::new(OTHER_MAC), None).unwrap();
+        assert!(!host.receives(OTHER_ID, THEIR_ID, &frame), "{what}");
+        assert_eq!(host.peer_of(OTHER_MAC), None, "{what}");
+        assert!(host.receives(THEIR_ID, THEIR_ID, &frame), "{what}");
+        assert_eq!(host.fixture.maps.counters().unwrap().flood_relay, 0, "{what}");
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_grant_of_a_router_opens_no_network_outside_its_scope() {
+    const BEHIND: &str = "192.0.2.1";
+    const FOREIGN: &str = "10.32.0.200";
+    let mut host = Host::new("allowed-scope");
+    let mut allowed = addresses();
+    let routers = [THEIR_ID, OTHER_ID].map(|id| (name(id), "192.0.2.0/24".parse().unwrap()));
+    allowed.grants.extend(routers);
+    host.datapath.set_allowed(Some(Arc::new(allowed))).unwrap();
+    host.datapath.apply(&host.tables).unwrap();
+    for (peer, destination, is_accepted) in [
+        (THEIR_ID, FOREIGN, true),
+        (OTHER_ID, OURS, true),
+        (OTHER_ID, FOREIGN, false),
+    ] {
+        for make in [packet, arp] {
+            let frame = make(LOCAL_MAC, OTHER_MAC, BEHIND, destination);
+            assert_eq!(
+                host.receives(peer, peer, &frame),
+                is_accepted,
+                "{peer:x} to {destination}"
+            );
+        }
+    }
 }

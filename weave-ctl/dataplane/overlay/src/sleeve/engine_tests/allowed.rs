@@ -53,4 +53,13 @@ async fn a_neighbour_hands_over_only_floods_of_other_hosts_and_only_in_a_partial
     let mut first = [0; 2];
     receiver.recv(&mut first).unwrap();
     assert_eq!(&first, b"ok");
+
+    // The kernel floods an ARP request for an unknown address.
+    assert_eq!(c.engine.counters().flood_filtered, 0);
+    let unknown = Ipv4Addr::from_bits(c.address().to_bits() + 1);
+    sender.send_to(b"no", (unknown, 9000)).unwrap();
+    c.wait_for("the refusal of ARP", |host| {
+        host.engine.counters().flood_filtered > 0
+    })
+    .await;
 }
