@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use weave_ipam::mode::InitMode;
+use weave_ipam::operations::EXPOSE;
 use weave_policy::gossip::CHANNEL;
 use weave_sim::{ClientRequest, Daemon, Launch, Settings, Stall, World, name};
 use weave_types::address::Address;
@@ -190,4 +191,54 @@ fn the_bridge_gets_no_address_that_a_host_attributes_to_a_container() {
     world.resume(SERVER);
     assert!(expose(&mut world));
     assert_eq!(world.enforced_holder(SERVER, address(11)), None);
+}
+
+/// Allocates an address, and returns it.
+fn allocate(world: &mut World<Daemon>, node: usize, owner: &str) -> Address {
+    world.send_request(node, ClientRequest::Allocate(owner.to_owned()));
+    world.run_until("an address", 60, |world| world.ledger.all_answered());
+    let mut owned = world.ledger.addresses_owned_at(node);
+    owned.find(|(_, other)| *other == owner).unwrap().0
+}
+
+#[test]
+fn the_bridge_is_allocated_an_address_that_needs_no_confirmation() {
+    let mut world = with_stale_host(0, 0);
+    // The client's address becomes the lowest free one.
+    for number in 1..=10 {
+        assert_eq!(
+            allocate(&mut world, 0, &format!("filler{number}")),
+            address(number)
+        );
+    }
+    let own = allocate(&mut world, 0, EXPOSE);
+    world.send_request(0, ClientRequest::Expose(own));
+    world.run_until("the answer", 5, |world| world.ledger.all_answered());
+    assert_eq!(world.ledger.refused, 0);
+    assert_eq!(allocate(&mut world, 0, "next"), address(11));
+}
+
+#[test]
+fn a_host_that_forwards_must_confirm_a_reused_address() {
+    const RELAY: usize = HOSTS - 1;
+    // The relay would judge the new container as the client or as the target of a service.
+    for document in ["server-from-client", "client-from-other", "guest-from-other"] {
+        let mut world = cluster(0, &[document]);
+        let ends = [address(11), allocate(&mut world, RELAY, EXPOSE)];
+        world.attach(0, "client", address(11));
+        world.run(5);
+        world.stall(RELAY, Stall::Busy);
+        release(&mut world, 0, "client");
+        succeed_client(&mut world, "guest");
+        world.run(100);
+        assert_eq!(world.enforced_holder(RELAY, address(11)), Some("client"));
+        assert!(!world.enforced_egress(0, ends, 80), "{document}");
+        world.resume(RELAY);
+        world.run_until("the end of the quarantine", 120, |world| {
+            world
+                .enforced_egress(0, ends, 80)
+                .then_some(())
+                .ok_or(String::new())
+        });
+    }
 }

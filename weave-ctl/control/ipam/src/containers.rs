@@ -52,16 +52,12 @@ impl Allocator {
         self.containers.spared.insert(addr, now + time);
     }
 
-    /// Allocates an address in `range` that is not spared. With host keys it prefers space that an admin has confirmed: a member
-    /// could have given the rest to another host too.
-    pub(super) fn take_unspared(&mut self, range: Range) -> Option<Address> {
+    /// Allocates an address in `range` that is neither spared nor `unwanted`. With host keys it prefers space that an admin has
+    /// confirmed: a member could have given the rest to another host too.
+    pub(super) fn take_unspared(&mut self, range: Range, unwanted: &BTreeSet<Address>) -> Option<Address> {
         let within = range.start..range.end.max(range.start);
-        let mut avoided = BTreeSet::from_iter(
-            self.containers
-                .spared
-                .range(within)
-                .map(|(addr, _)| single(*addr)),
-        );
+        let spared = self.containers.spared.range(within.clone()).map(|(addr, _)| addr);
+        let mut avoided = BTreeSet::from_iter(spared.chain(unwanted.range(within)).copied().map(single));
         if !self.has_host_keys() {
             return self.take_outside(range, &avoided);
         }

@@ -1,5 +1,6 @@
 //! Address operations: allocate, claim, free, and waiting for the first IPAM ring (control.md 1.10).
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use tracing::warn;
@@ -134,8 +135,17 @@ pub(super) struct Allocate {
     request: RequestId,
     pub(crate) id: String,
     pub(crate) subnet: Cidr,
-    preferred: Option<Address>,
+    preference: Preference,
     kind: OwnerKind,
+}
+
+/// Order in which an allocation tries the free addresses of this peer's space.
+#[derive(Debug, Default)]
+pub struct Preference {
+    /// Address that is taken if it is free.
+    pub first: Option<Address>,
+    /// Addresses that are taken only as the last resort.
+    pub last: BTreeSet<Address>,
 }
 
 /// Options of a claim.
@@ -205,16 +215,16 @@ impl Allocator {
         subnet: Cidr,
         kind: OwnerKind,
     ) {
-        self.allocate_preferring(out, request, id, (subnet, None), kind);
+        self.allocate_preferring(out, request, id, (subnet, Preference::default()), kind);
     }
 
-    /// Same as [`Self::allocate`], but takes the preferred address if that is free in this peer's space.
+    /// Same as [`Self::allocate`], but with a preference among the free addresses.
     pub fn allocate_preferring(
         &mut self,
         out: &mut dyn ChannelContext,
         request: RequestId,
         id: &str,
-        (subnet, preferred): (Cidr, Option<Address>),
+        (subnet, preference): (Cidr, Preference),
         kind: OwnerKind,
     ) {
         if self.admit(request) {
@@ -222,7 +232,7 @@ impl Allocator {
                 request,
                 id: id.to_owned(),
                 subnet,
-                preferred,
+                preference,
                 kind,
             };
             self.attempt_allocate(out, allocate);
@@ -272,8 +282,8 @@ impl Allocator {
         let source = self.source_of(*subnet);
         let hosts = source.host_range();
         let claim = |addr: &Address| hosts.contains(*addr) && self.space.claim(*addr).is_ok();
-        let preferred = allocate.preferred.filter(claim);
-        let unspared = preferred.or_else(|| self.take_unspared(hosts));
+        let preferred = allocate.preference.first.filter(claim);
+        let unspared = preferred.or_else(|| self.take_unspared(hosts, &allocate.preference.last));
         if let Some(addr) = unspared.or_else(|| self.space.allocate(hosts)) {
             let cidr = Cidr { addr, prefix_len };
             self.record(id, allocate.kind, cidr);

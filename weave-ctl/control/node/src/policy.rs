@@ -436,6 +436,7 @@ impl Policy {
         if is_tick {
             self.tick(context);
         }
+        self.publish_forwarding(context);
         self.collect_changes(context.time);
         self.collect_confirmations();
         if self.may_have_sandboxes && self.ports.is_scanned() {
@@ -584,6 +585,7 @@ impl Policy {
     fn publish_containers(&mut self, time: Time) {
         let records = &mut self.channel.records;
         let published = if self.has_left {
+            records.forwards = false;
             records.set_endpoints(time.unix_ms, std::iter::empty())
         } else {
             records.set_endpoints(time.unix_ms, self.ports.endpoints(&self.others))

@@ -25,7 +25,7 @@ impl Entry {
             // An admin withdraws the labels of a host that has left.
             None => {
                 is_origin && host.is_member()
-                    || self.endpoints().is_empty() && roster.is_by_admin(*key, self.digest())
+                    || !self.describes_host() && roster.is_by_admin(*key, self.digest())
             }
         }
     }
@@ -116,7 +116,7 @@ impl Records {
     #[must_use]
     pub fn signed_by(&self, key: PublicKey) -> BTreeSet<Digest> {
         let signed = self.entries.values().filter(|entry| entry.signer == Some(key));
-        let lasting = signed.filter(|entry| entry.endpoints().is_empty());
+        let lasting = signed.filter(|entry| !entry.describes_host());
         lasting.map(Entry::digest).collect()
     }
 

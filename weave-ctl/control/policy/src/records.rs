@@ -88,12 +88,15 @@ impl Endpoint {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Content {
-    /// `run`: UID of the daemon that has published the endpoints; 0 if there are none.
+    /// `run`: UID of the daemon that has published the endpoints; 0 if the record is empty. `forwards`: see
+    /// [`Records::forwards`]; only in the first bucket.
     Endpoints {
         bucket: u8,
         endpoints: Vec<Endpoint>,
         #[serde(default)]
         run: u64,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        forwards: bool,
     },
     /// `file`: name of the file in the origin's policy directory, or `None` for `policy apply`. `source`: `None` once
     /// deleted.
@@ -217,6 +220,15 @@ impl Entry {
         }
     }
 
+    fn forwards(&self) -> bool {
+        matches!(self.record.content, Content::Endpoints { forwards: true, .. })
+    }
+
+    /// Returns whether the record says anything about its origin, unlike a document or a withdrawal.
+    pub(crate) fn describes_host(&self) -> bool {
+        self.forwards() || !self.endpoints().is_empty()
+    }
+
     pub(crate) fn document_id(&self) -> Option<&DocumentId> {
         match &self.record.content {
             Content::Document { id, .. } => Some(id),
@@ -254,6 +266,8 @@ pub struct Records {
     pub(crate) own: PeerName,
     /// UID of this daemon in the topology, which shows other hosts that its containers are published by a live daemon.
     pub run: u64,
+    /// Whether this host has an address on the network, and so can forward connections. It is published with the containers.
+    pub forwards: bool,
     pub(crate) entries: BTreeMap<u64, Entry>,
     pub(crate) checksum: Checksum,
     /// Keys of the records of each document: one for `policy apply`, and one for each host that has it in its directory.
@@ -276,6 +290,7 @@ impl Records {
         let mut records = Self {
             own,
             run: 0,
+            forwards: false,
             entries,
             checksum: Checksum::default(),
             by_document,
@@ -396,7 +411,7 @@ impl Records {
             return Err(PolicyError::NotAdmin);
         }
         // A withdrawal always succeeds, because it is the way out of a full store.
-        let has_content = |entry: &Entry| entry.document.is_some() || !entry.endpoints().is_empty();
+        let has_content = |entry: &Entry| entry.document.is_some() || entry.describes_host();
         if entries.iter().any(has_content) {
             self.check_room(origin, &entries, Provenance::FirstHand)?;
         }
@@ -492,12 +507,14 @@ impl Records {
             buckets[number as usize % usize::from(BUCKETS)].push(endpoint);
         }
         let changed = (0..).zip(buckets).filter_map(|(bucket, endpoints)| {
-            let has_any = !endpoints.is_empty();
+            let forwards = self.forwards && bucket == 0;
+            let has_any = forwards || !endpoints.is_empty();
             let run = if has_any { self.run } else { 0 };
             let content = Content::Endpoints {
                 bucket,
                 endpoints,
                 run,
+                forwards,
             };
             let known = self.entries.get(&content.key(self.own));
             let is_due = known.map_or(has_any, |Entry { record, signer, .. }| {
@@ -522,11 +539,12 @@ impl Records {
             bucket,
             endpoints: Vec::new(),
             run: 0,
+            forwards: false,
         });
         let has_any = |content: &Content| {
             self.entries
                 .get(&content.key(host))
-                .is_some_and(|e| !e.endpoints().is_empty())
+                .is_some_and(Entry::describes_host)
         };
         self.publish(now, host, empty.filter(has_any).collect())
     }
@@ -573,15 +591,23 @@ impl Records {
         })
     }
 
-    /// Returns the other hosts that have containers, each with the UID of the daemon that has published them.
+    /// Returns the other hosts that have containers or forward, each with the UID of the daemon that has published that.
     #[must_use]
     pub fn hosts(&self) -> BTreeMap<PeerName, u64> {
-        let all = self.entries.values();
+        let all = self.entries.values().filter(|entry| entry.describes_host());
         let used = all.filter_map(|Entry { record, .. }| match &record.content {
-            Content::Endpoints { endpoints, run, .. } if !endpoints.is_empty() => Some((record.origin, *run)),
-            _ => None,
+            Content::Endpoints { run, .. } => Some((record.origin, *run)),
+            Content::Document { .. } => None,
         });
         used.filter(|(host, _)| *host != self.own).collect()
+    }
+
+    /// Returns the other hosts that can forward connections.
+    pub fn forwarders(&self) -> impl Iterator<Item = PeerName> {
+        let flagged = self.entries.values().filter(|entry| entry.forwards());
+        flagged
+            .map(|entry| entry.record.origin)
+            .filter(|host| *host != self.own)
     }
 
     /// Returns whether any document exists or has been deleted.

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use weave_api_types::v1::cluster::PasswordProgress;
 use weave_ipam::allocator::Allocator;
-use weave_ipam::operations::{IpamError, MAX_PENDING};
+use weave_ipam::operations::{EXPOSE, IpamError, MAX_PENDING, Preference};
 use weave_ipam::takeover_channel::TakeoverMessage;
 use weave_ipam::{IfReachable, OwnerKind};
 use weave_mesh::channel::ChannelContext;
@@ -90,9 +90,16 @@ impl Node {
                 } else {
                     OwnerKind::Other
                 };
+                let mut preference = Preference {
+                    first: preferred,
+                    ..Preference::default()
+                };
+                if owner == EXPOSE {
+                    preference.last = self.gossip.parts.policy.unfit_for_bridge();
+                }
                 self.ask_allocator(time, id, timing, |allocator, out| {
                     let subnet = subnet.unwrap_or(allocator.default_subnet());
-                    allocator.allocate_preferring(out, id, &owner, (subnet, preferred), kind);
+                    allocator.allocate_preferring(out, id, &owner, (subnet, preference), kind);
                 })
             }
             Request::Confirm { owner, cidr } => self.use_allocator(time, |allocator, _| {

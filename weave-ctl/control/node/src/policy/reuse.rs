@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weave_ipam::operations::EXPOSE;
 use weave_mesh::records::Standing;
 use weave_policy::document::Document;
 use weave_policy::kubernetes::Cluster;
@@ -12,7 +13,7 @@ use weave_policy::quarantine::{Claim, UnconfirmedHost};
 use weave_policy::records::Records;
 use weave_policy::workload::Workload;
 use weave_policy::world::{LocalPort, World};
-use weave_types::address::IpNetwork;
+use weave_types::address::{Address, IpNetwork};
 use weave_types::name::PeerName;
 
 use super::{Context, Policy};
@@ -31,6 +32,31 @@ pub(super) fn saved_holders(cluster: &Cluster, records: &Records) -> Arc<World> 
 }
 
 impl Policy {
+    /// Returns the addresses that the bridge may get only after other hosts have confirmed the change.
+    pub(crate) fn unfit_for_bridge(&self) -> BTreeSet<Address> {
+        if !self.has_policies() {
+            return BTreeSet::new();
+        }
+        let allocated = |address| match address {
+            IpAddr::V4(address) => Some(address.into()),
+            IpAddr::V6(address) => self.members.ipv6()?.implied_by(address),
+        };
+        self.history.doubtful().filter_map(allocated).collect()
+    }
+
+    /// Tells the other hosts whether this one can forward their containers' connections, which it then judges by its own labels.
+    /// On a Kubernetes node, the target's node judges them.
+    pub(super) fn publish_forwarding(&mut self, context: &Context<'_>) {
+        let has_address = context
+            .allocator
+            .is_some_and(|one| !one.addresses_of(EXPOSE).is_empty());
+        let forwards = has_address && !self.is_kubernetes && !self.has_left;
+        let has_changed = std::mem::replace(&mut self.channel.records.forwards, forwards) != forwards;
+        if has_changed && self.ports.is_scanned() {
+            self.publish_containers(context.time);
+        }
+    }
+
     /// Returns the addresses of this host's containers that the history does not attribute to them yet.
     fn new_holders(&self) -> Vec<(Claim, Arc<Workload>)> {
         let mut new = Vec::new();
@@ -100,7 +126,10 @@ impl Policy {
         workload: Option<&Workload>,
     ) {
         let mut policies = Vec::new();
+        let mut is_selected = false;
         for identity in self.history.other_holders(claim.address, workload) {
+            let mut both = identity.iter().chain(workload);
+            is_selected |= both.any(|holder| world.enforced_on(Some(holder)).is_some());
             let former = LocalPort {
                 workload: identity.map(Arc::new),
                 addresses: vec![claim.address],
@@ -109,7 +138,13 @@ impl Policy {
             let enforced = world.policies_about(&former).filter(|policy| !policy.is_audit);
             policies.extend(enforced.cloned());
         }
-        let concerned = self.subject_hosts(context, world, &policies);
+        let mut concerned = self.subject_hosts(context, world, &policies);
+        // A host that forwards a connection applies the rules of both its ends.
+        if is_selected || !policies.is_empty() {
+            let standing = self.members.standing(context);
+            let forwarders = self.channel.records.forwarders();
+            concerned.extend(forwarders.filter(|host| standing(*host) != Standing::Stranger));
+        }
         self.history
             .assign(context.time.unix_ms, claim, workload, concerned);
         let hosts = BTreeSet::from_iter(self.history.unconfirmed(claim.address));
@@ -131,7 +166,7 @@ impl Policy {
         self.channel.claims = self.history.claims();
     }
 
-    /// Asks again for the missing confirmations. A host without containers, such as one that was removed, need not give any.
+    /// Asks again for the missing confirmations. A host that publishes nothing, such as a removed one, need not give any.
     pub(super) fn repeat_questions(&mut self, context: &Context<'_>) {
         let hosts = self.channel.records.hosts();
         self.revision += u64::from(self.history.retain_hosts(|host| hosts.contains_key(host)));
