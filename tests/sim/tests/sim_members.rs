@@ -1,8 +1,12 @@
 //! Limits of a member of a cluster with host keys.
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use serde_json::json;
+use weave_membership::members::Members;
+use weave_names::authority::{Authority, Refusal};
+use weave_names::entry::{Id, Scope};
 use weave_networks::Request;
 use weave_sim::{ClientRequest, Daemon, World, name};
 use weave_types::address::Cidr;
@@ -120,4 +124,47 @@ fn a_member_keeps_a_reserve_while_the_admin_is_down() {
             .addresses_owned_at(1)
             .any(|(_, owner)| owner == "modest")
     );
+}
+
+/// Such a name would be the answer to a reverse lookup of the member's address.
+#[test]
+fn a_name_outside_the_domain_does_not_count() {
+    const DOMAIN: &str = "weave.local.";
+    let world = World::with_ephemeral_token(1, 0);
+    let authority = Authority {
+        members: Arc::new(Members::new(world.nodes[0].saved_credentials().unwrap())),
+        allowed: world.nodes[0].allowed.clone().unwrap(),
+    };
+    let (own, _) = world.ledger.addresses_owned_at(1).next().unwrap();
+    let check = |hostname| {
+        let id = Id::new(
+            &Scope::Plain.mark("c"),
+            name(1),
+            Ipv4Addr::from(own).into(),
+            hostname,
+        );
+        authority.check(&id.unwrap(), DOMAIN)
+    };
+    assert_eq!(check("web.weave.local."), Ok(()));
+    for hostname in ["trusted.example.com.", "localhost.", "notweave.local.", DOMAIN] {
+        assert_eq!(check(hostname), Err(Refusal::Never), "{hostname}");
+    }
+}
+
+#[test]
+fn a_scope_is_narrowed_only_once_no_token_can_restore_it() {
+    let mut world = World::with_ephemeral_token(1, 1);
+    world.join_ephemeral(3);
+    let narrow = |world: &mut World<Daemon>| {
+        let scope = json!({"grant": {"host": "host3", "projects": ["wiki"]}});
+        world.send_request(0, ClientRequest::Trust(scope.to_string()));
+        world.run(2);
+        let members = Members::new(world.nodes[0].saved_credentials().unwrap());
+        members.get(name(3)).unwrap().has_scope()
+    };
+    assert!(!narrow(&mut world));
+    let token = world.nodes[0].saved_credentials().unwrap().invitations[0].id;
+    let withdraw = json!({"withdraw": token.to_string()});
+    world.send_request(0, ClientRequest::Trust(withdraw.to_string()));
+    assert!(narrow(&mut world));
 }

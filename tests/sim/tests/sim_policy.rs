@@ -242,3 +242,32 @@ fn a_host_that_forwards_must_confirm_a_reused_address() {
         });
     }
 }
+
+#[test]
+fn a_container_with_new_labels_is_in_quarantine() {
+    let mut world = cluster(0, &["server-from-client"]);
+    world.attach(0, "client", address(11));
+    world.run(5);
+    world.stall(SERVER, Stall::Busy);
+    world.relabel(0, "client", "guest");
+    world.run(5);
+    check_quarantine_ends(&mut world);
+}
+
+#[test]
+fn a_vacated_address_is_no_further_source_until_the_hosts_have_confirmed() {
+    let mut world = with_stale_host(0, 0);
+    world.attach(0, "router", address(20));
+    world.allow_source(0, "router", "10.32.0.0/24".parse().unwrap());
+    world.run(30);
+    assert!(world.allows_source(0, address(12)));
+    assert!(!world.allows_source(0, address(11)));
+    world.resume(SERVER);
+    world.run_until("the release of the address", 120, |world| {
+        world
+            .allows_source(0, address(11))
+            .then_some(())
+            .ok_or(String::new())
+    });
+    assert_eq!(world.enforced_holder(SERVER, address(11)), None);
+}

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use rand::RngExt;
@@ -16,6 +17,7 @@ use weave_policy::document::Document;
 use weave_policy::explain::objection;
 use weave_policy::workload::Port;
 use weave_types::address::{Address, Cidr};
+use weave_types::sources::Sources;
 
 use super::{Daemon, Event};
 use crate::{ClientRequest, Faults, World};
@@ -34,6 +36,8 @@ pub(crate) struct Containers {
     /// Snapshot that the kernel enforces; `None` while it has no rules.
     pub(crate) enforced: Option<Arc<weave_policy::world::World>>,
     is_enforcing: bool,
+    /// Further source addresses that the kernel lets any of the containers use.
+    further_sources: Vec<RangeInclusive<IpAddr>>,
     /// Addresses that the kernel lets the host use; `None` before the first daemon has said so.
     pub(crate) allowed: Option<AddressUse>,
 }
@@ -116,6 +120,29 @@ impl World<Daemon> {
         self.send_request(node, ClientRequest::Admit(id.to_owned(), ifindex));
     }
 
+    /// Gives an attached container another name, and with it other labels.
+    pub fn relabel(&mut self, node: usize, old: &str, new: &str) {
+        let ports = &mut self.nodes[node].containers.ports;
+        let (ifindex, addr) = ports.remove(old).unwrap();
+        ports.insert(new.to_owned(), (ifindex, addr));
+        self.send_request(node, ClientRequest::Admit(new.to_owned(), ifindex));
+    }
+
+    /// Gives an attached container `--allow-source`, until the daemon restarts.
+    pub fn allow_source(&mut self, node: usize, id: &str, subnet: Cidr) {
+        let mut info = port(self.nodes[node].containers.ports[id]);
+        info.sender.as_mut().unwrap().sources = Sources::Networks(vec![subnet.into()]);
+        self.tell(node, Input::Policy(PolicyInput::Ports(PortChange::Seen(info))));
+    }
+
+    /// Returns whether a host's kernel lets a container with `--allow-source` send from an address.
+    #[must_use]
+    pub fn allows_source(&self, node: usize, addr: Address) -> bool {
+        let address = IpAddr::from(Ipv4Addr::from(addr));
+        let mut ranges = self.nodes[node].containers.further_sources.iter();
+        ranges.any(|range| range.contains(&address))
+    }
+
     /// Returns the name of the container that has an address according to the rules in a host's kernel.
     #[must_use]
     pub fn enforced_holder(&self, node: usize, addr: Address) -> Option<&str> {
@@ -146,6 +173,9 @@ impl World<Daemon> {
     }
 
     pub(super) fn command_policy(&mut self, node: usize, command: PolicyOutput) {
+        if let PolicyOutput::Sources(free) = &command {
+            self.nodes[node].containers.further_sources = free.values().flatten().cloned().collect();
+        }
         let PolicyOutput::Enforce(snapshot) = command else {
             return;
         };
