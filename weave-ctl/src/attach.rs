@@ -92,7 +92,6 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     let (mut wanted, container) = split(&args.args)?;
     wanted.extend(args.network);
     // Other attachments need no grant, and are not slowed by the check.
-
     let may_need_grant = args.args.len() > 1 || args.allow_source.is_some();
     let settings = Settings {
         multicast_route: !args.no_multicast_route,
@@ -109,7 +108,10 @@ pub(super) async fn attach(args: AttachArgs, env: &Env) -> Outcome {
     let addresses = attach::attach(container, wanted, settings, env).await?;
     out(&address::line(&addresses));
     if may_need_grant {
-        crate::grant::warn_if_refused(env).await;
+        crate::grant::warn_if_refused(env, |refused| {
+            addresses.iter().any(|own| refused.addresses.contains(&own.ip()))
+        })
+        .await;
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use weave_api_types::hosts::Refused;
 use weave_operations::dns_add::{self, NameArgs};
 
 use crate::{Env, Failure, Outcome};
@@ -74,8 +75,16 @@ fn is_address(text: &str) -> bool {
 }
 
 pub(super) async fn dns_add(args: DnsAddArgs, env: &Env) -> Outcome {
-    dns_add::add(args.raw.parse()?, env).await?;
-    crate::grant::warn_if_refused(env).await;
+    let args = args.raw.parse()?;
+    let given = args.addresses.clone();
+    let Some(name) = dns_add::add(args, env).await? else {
+        return Ok(());
+    };
+    let is_added = |refused: &Refused| {
+        let has_address = given.is_empty() || given.iter().any(|one| refused.addresses.contains(one));
+        has_address && refused.name.as_deref() == name.strip_suffix('.')
+    };
+    crate::grant::warn_if_refused(env, is_added).await;
     Ok(())
 }
 

@@ -94,12 +94,16 @@ pub(super) async fn grant(args: GrantArgs, env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Warns of this host's addresses, names and labels that other hosts refuse. The command that has added them still succeeds, as
+/// Warns if other hosts refuse the addresses, names or labels that a command has added. The command still succeeds, as
 /// they work on this host, and a grant may follow.
-pub(crate) async fn warn_if_refused(env: &Env) {
+pub(crate) async fn warn_if_refused(env: &Env, is_added: impl Fn(&Refused) -> bool) {
     let report = within(READ_TIMEOUT, env.client().report()).await;
     let cluster = report.ok().and_then(|report| report.cluster).unwrap_or_default();
-    for Refused { what, command } in cluster.refused.into_iter().filter(|_| cluster.locked) {
+    let added = cluster
+        .refused
+        .into_iter()
+        .filter(|one| cluster.locked && is_added(one));
+    for Refused { what, command, .. } in added {
         let advice = match command {
             Some(command) => format!("To allow it, run '{command}' on an admin."),
             None => "Only an admin can add it.".to_owned(),

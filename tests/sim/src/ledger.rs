@@ -106,6 +106,8 @@ pub struct Ledger {
     pub refused: u64,
     /// Reasons of the refused requests about named networks.
     pub network_refusals: Vec<String>,
+    /// Subnets in which the host of the latest report has reached its quota.
+    pub quota_reached: Vec<String>,
     /// Hosts that had not confirmed a revocation when it was last asked.
     pub unconfirmed: Option<Vec<String>>,
     /// Number of admitted containers.

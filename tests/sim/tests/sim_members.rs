@@ -41,9 +41,16 @@ fn a_member_gets_half_of_a_subnet_unless_its_quota_is_lifted() {
     let share = allocate(&mut world, "first", 150);
     assert!((127..=128).contains(&share), "{share}");
     assert!(world.ledger.network_refusals[0].contains("weave grant host1 --no-quota"));
+    let reported = |world: &mut World<Daemon>| {
+        world.send_request(1, ClientRequest::Report);
+        world.run(1);
+        world.ledger.quota_reached.clone()
+    };
+    assert_eq!(reported(&mut world), [subnet.to_string()]);
     let grant = json!({"grant": {"host": "host1", "add": {"no_quota": true}}});
     world.send_request(0, ClientRequest::Trust(grant.to_string()));
     world.run(5);
+    assert!(reported(&mut world).is_empty());
     assert_eq!(allocate(&mut world, "second", 50), share + 50);
 }
 

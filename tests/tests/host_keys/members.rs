@@ -43,8 +43,11 @@ fn a_member_cannot_take_addresses_or_redirect_names() {
                 "{output}"
             );
         }
-        for name in ["example.com.weave.local", "web.weave.local"] {
-            member.weave(&["dns-add", &own, "-h", name])?.ok()?;
+        // No earlier warning is repeated.
+        for (name, warnings) in [("example.com.weave.local", 1), ("web.weave.local", 0)] {
+            let output = member.weave(&["dns-add", &own, "-h", name])?;
+            ensure!(output.stderr.matches("WARNING").count() == warnings, "{output}");
+            output.ok()?;
         }
         wait_answers(admin, "web", &[&own])?;
         wait_answers(admin, "example.com.weave.local", &[])?;

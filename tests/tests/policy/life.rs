@@ -334,6 +334,7 @@ fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
                 &open.local_addr()?.to_string(),
             ])?;
             ensure!(check.stdout.contains("quarantine"), "{check}");
+            crate::sources::wait_doctor(first, &["is in quarantine: its traffic with h2"])?;
             // A container with the same labels is not affected.
             twin.connect(&open)?;
             heir.connect(&twin.listen(80)?)?;

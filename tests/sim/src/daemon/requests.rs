@@ -175,7 +175,13 @@ impl World<Daemon> {
             (ClientRequest::Confirmations(_), Ok(Reply::Unconfirmed(hosts))) => {
                 self.ledger.unconfirmed = hosts
             }
-            (ClientRequest::Report, Ok(Reply::Report(_))) => {}
+            (ClientRequest::Report, Ok(Reply::Report(node))) => {
+                self.ledger.quota_reached = node
+                    .report
+                    .ipam
+                    .map(|ipam| ipam.quota_reached)
+                    .unwrap_or_default();
+            }
             (ClientRequest::Name { name, exists }, Ok(_)) => {
                 let key = weave_node::names::key(
                     &weave_names::entry::Scope::Plain.mark(NAME_OWNER),

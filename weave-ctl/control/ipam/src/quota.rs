@@ -7,7 +7,7 @@ use weave_types::name::PeerName;
 use weave_types::network::{self, Entry};
 
 use super::allocator::Allocator;
-use super::space::span;
+use super::space::{single, span};
 
 /// Longest prefix of a named network with a quota even if only one host uses it.
 const MAX_PREFIX_LEN: u8 = 24;
@@ -49,6 +49,17 @@ impl Allocator {
             .subnets_with_quota(host)
             .filter(|subnet| subnet.range().overlaps(block));
         concerned.find(is_exceeded)
+    }
+
+    /// Returns the subnets in which this host's next allocation fails because of its quota.
+    pub(super) fn subnets_at_quota(&self) -> impl Iterator<Item = Cidr> {
+        let named = self.networks.in_force().map(|entry| entry.network.subnet);
+        let all = named.chain([self.source_of(self.config.default_subnet)]);
+        let full = all.filter(|subnet| self.space.count_free(subnet.host_range()) == 0);
+        full.filter(|subnet| {
+            self.exceeded_quota(self.config.name, single(subnet.range().start))
+                .is_some()
+        })
     }
 
     /// Returns whether a host may ask for space in a range. One with a scope chooses its addresses only in its own networks:

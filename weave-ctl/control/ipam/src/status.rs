@@ -84,6 +84,7 @@ impl Allocator {
             default_subnet: self.config.default_subnet.to_string(),
             ipv6_prefix: None,
             default_subnet_free: self.default_subnet_free(out),
+            quota_reached: self.subnets_at_quota().map(|subnet| subnet.to_string()).collect(),
             entries: entries.collect(),
             pending_claims: claims.collect(),
             pending_allocates: allocates.map(|a| format!("{} {}", a.id, a.subnet)).collect(),

@@ -38,11 +38,11 @@ fn container_error(text: &str, error: NetError) -> Failure {
     }
 }
 
-/// Adds a name. Does nothing if WeaveDNS is off.
+/// Adds a name, and returns it fully qualified. Does nothing if WeaveDNS is off.
 ///
 /// # Errors
 /// If the name or an address is unusable, the container doesn't run, or the daemon refuses.
-pub async fn add(args: NameArgs<'_>, env: &Env) -> Outcome {
+pub async fn add(args: NameArgs<'_>, env: &Env) -> Result<Option<String>, Failure> {
     // No name is added unless all can be.
     for address in &args.addresses {
         weave_types::usable::destination(*address).map_err(Failure::error)?;
@@ -60,7 +60,7 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Outcome {
         bail!("{text} has no host name with a domain: give a name with -h");
     };
     let Some(name) = names::qualify(&name, env).await? else {
-        return Ok(());
+        return Ok(None);
     };
     if let Some(running) = &running {
         let target = running.target().await?;
@@ -69,11 +69,11 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Outcome {
             let request = Name {
                 target,
                 addresses: args.addresses,
-                name: Some(name),
+                name: Some(name.clone()),
                 is_removal: false,
             };
             client.send(&request).await?;
-            return Ok(());
+            return Ok(Some(name));
         } else if args.addresses.is_empty() {
             bail!("{text} is not attached: run 'weave attach {text}' first, or give addresses");
         }
@@ -87,7 +87,7 @@ pub async fn add(args: NameArgs<'_>, env: &Env) -> Outcome {
     for address in &args.addresses {
         names.add(*address, &name).await?;
     }
-    Ok(())
+    Ok(Some(name))
 }
 
 /// Removes the names that match.

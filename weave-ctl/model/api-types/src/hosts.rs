@@ -79,6 +79,11 @@ pub struct Refused {
     pub command: Option<String>,
     /// What is refused, such as `the name a.b.weave.local`.
     pub what: String,
+    /// DNS name without its final dot; `None` if something of containers is refused.
+    pub name: Option<String>,
+    /// Addresses of that name, or of those containers.
+    #[serde(default)]
+    pub addresses: Vec<IpAddr>,
 }
 
 /// Permission of an ephemeral host to use its addresses.

@@ -504,6 +504,9 @@ pub struct Ipam {
     /// Extension: number of addresses in the default subnet that are free according to reachable peers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_subnet_free: Option<u64>,
+    /// Extension: subnets in which this host has no free address, and gets no more because of its quota.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quota_reached: Vec<String>,
     /// Entries of the ring. A range that wraps around is split in two.
     #[serde(with = "nullable")]
     pub entries: Vec<RingEntry>,

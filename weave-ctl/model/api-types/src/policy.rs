@@ -17,6 +17,9 @@ pub struct Policy {
     /// Containers of this host whose rules do not fit into the kernel.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub closed: Vec<ClosedContainer>,
+    /// Containers of this host that are in quarantine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub quarantines: Vec<Quarantine>,
     /// Number of failures since the start.
     pub errors: u64,
     #[serde(flatten)]
@@ -35,6 +38,16 @@ pub struct ClosedContainer {
     pub name: String,
     /// UID of its Kubernetes pod.
     pub pod: Option<String>,
+}
+
+/// Container whose traffic with some hosts is denied, because they may take it for an earlier holder of its address.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Quarantine {
+    /// Container, as `NAMESPACE/NAME`.
+    pub container: String,
+    /// Peer names of the hosts that have yet to confirm it.
+    pub hosts: Vec<String>,
 }
 
 /// Contents of the BPF maps of network policy.

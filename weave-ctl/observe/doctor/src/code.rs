@@ -114,6 +114,8 @@ pub enum Code {
     PortMissing,
     PortTaken,
     ProgramDetached,
+    Quarantined,
+    QuotaReached,
     Relayed,
     Restarted,
     Restarting,

@@ -1,6 +1,8 @@
 //! Checks that network policy is enforced as it is written.
 
-use super::{Code, Finding, View};
+use weave_api_types::policy::Quarantine;
+
+use super::{Code, Finding, View, list};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let Some(policy) = &view.report.policy else {
@@ -23,5 +25,19 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .why("late replies of or to this container may be dropped; other containers have tables of their own")
             .run(format!("weave stop && WEAVE_POLICY_FLOWS={} weave launch --resume", capacity * 4))
     });
-    failing.chain(incomplete).chain(full).collect()
+    let quarantines = policy.quarantines.iter().map(|one| quarantined(view, one));
+    failing.chain(incomplete).chain(full).chain(quarantines).collect()
+}
+
+fn quarantined(view: &View<'_>, Quarantine { container, hosts }: &Quarantine) -> Finding {
+    let names = Vec::from_iter(hosts.iter().map(|host| view.names.display(host)));
+    let what = format!(
+        "{container} is in quarantine: its traffic with {} is denied",
+        list(&names)
+    );
+    Finding::warning(Code::Quarantined, what)
+        .why("a host that has not confirmed the container may give it the rights of an earlier holder of its address")
+        .run("run 'weave doctor' on these hosts; the quarantine ends by itself once they answer")
+        .run("remove a host that will not return: 'weave revoke', or without host keys 'weave rmpeer'")
+        .temporary()
 }

@@ -13,8 +13,22 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     if let Some(ipam) = &view.report.ipam {
         pending(ipam, &mut found);
         free_space(ipam, &mut found);
+        found.extend(quota(view, ipam));
     }
     found
+}
+
+fn quota(view: &View<'_>, ipam: &Ipam) -> Option<Finding> {
+    if ipam.quota_reached.is_empty() {
+        return None;
+    }
+    let host = view.names.argument(&view.report.router.name);
+    let what = format!("this host has used up its share of {}", list(&ipam.quota_reached));
+    let finding = Finding::problem(Code::QuotaReached, what)
+        .why("a member gets at most half of the addresses, so its new containers get none")
+        .run(format!("on an admin: weave grant {host} --no-quota"))
+        .run("or run further containers on other hosts");
+    Some(finding)
 }
 
 fn pending(ipam: &Ipam, found: &mut Vec<Finding>) {

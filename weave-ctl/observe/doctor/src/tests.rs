@@ -223,6 +223,7 @@ fn cases() -> Vec<Case> {
          &["weave was gone: no"]),
         ("allocation-pending", Problem, waiting, &["1 requests", "90 s", "c1 10.32.0.0/20"]),
         ("space-nearly-exhausted", Warning, free(100), &["300 of 3072"]),
+        ("quota-reached", Problem, vec![("/IPAM/QuotaReached", json!(["10.40.1.0/24"]))], &["10.40.1.0/24", "--no-quota"]),
         ("space-exhausted", Problem, free(0), &["0 of 3072"]),
         // The first and the last address of a subnet are never allocated.
         ("space-exhausted", Problem, vec![("/IPAM/DefaultSubnetFree", json!(0))], &["0 of 4094"]),

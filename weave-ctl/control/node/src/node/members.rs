@@ -150,7 +150,7 @@ impl Node {
         if refused.is_empty() {
             return Ok(());
         }
-        let describe = |Refused { what, command }| {
+        let describe = |Refused { what, command, .. }| {
             format!(
                 "\n  {what}: {}",
                 command.unwrap_or_else(|| "add it on an admin instead".to_owned())

@@ -76,10 +76,22 @@ impl Policy {
             failure: self.last.result.first_error().cloned(),
             problems,
             closed,
+            quarantines: self.quarantines(),
             errors: self.errors + self.channel.refused,
             usage: report::PolicyUsage::default(),
         };
         (self.is_kubernetes || self.has_rules() || report != report::Policy::default()).then_some(report)
+    }
+
+    fn quarantines(&self) -> Vec<report::Quarantine> {
+        let described = self.last.quarantined.iter().filter_map(|(ifindex, hosts)| {
+            let workload = self.ports.get(*ifindex)?.workload()?;
+            Some(report::Quarantine {
+                container: format!("{}/{}", workload.namespace, workload.name),
+                hosts: hosts.iter().map(ToString::to_string).collect(),
+            })
+        });
+        described.collect()
     }
 
     /// Returns the names of the containers of all hosts, by host and address.

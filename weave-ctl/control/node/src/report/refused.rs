@@ -1,6 +1,6 @@
 //! The addresses, names and labels that the hosts of a cluster with host keys refuse, or will refuse after the lock.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_api_types::hosts::Refused;
@@ -18,7 +18,8 @@ const MAX_LISTED: usize = 32;
 pub(crate) struct Refusals<'a> {
     parts: &'a Parts,
     authority: &'a Authority,
-    found: BTreeSet<Refused>,
+    /// Refusals by command and subject.
+    found: BTreeMap<(Option<String>, String), Refused>,
 }
 
 impl<'a> Refusals<'a> {
@@ -37,7 +38,7 @@ impl<'a> Refusals<'a> {
         let Some(own) = members.credentials().own().filter(|own| own.is_member()) else {
             return Vec::new();
         };
-        let found = BTreeSet::new();
+        let found = BTreeMap::new();
         let mut refusals = Self {
             parts,
             authority,
@@ -52,12 +53,20 @@ impl<'a> Refusals<'a> {
         for host in members.all().filter(|host| has_others || host.name == own.name) {
             refusals.check_names(host);
         }
-        refusals.found.into_iter().take(MAX_LISTED).collect()
+        refusals.found.into_values().take(MAX_LISTED).collect()
     }
 
-    fn add(&mut self, host: &Host, what: String, refusal: &Refusal) {
+    fn add(&mut self, host: &Host, what: String, refusal: &Refusal, addresses: &[IpAddr]) -> &mut Refused {
         let command = remedy(host, refusal);
-        self.found.insert(Refused { command, what });
+        let entry = self.found.entry((command.clone(), what.clone()));
+        let refused = entry.or_insert(Refused {
+            command,
+            what,
+            name: None,
+            addresses: Vec::new(),
+        });
+        refused.addresses.extend(addresses);
+        refused
     }
 
     fn check_ports(&mut self, own: &Host) {
@@ -65,7 +74,12 @@ impl<'a> Refusals<'a> {
             self.check_container(own, port.workload(), &port.addresses());
             for prefix in port.further_sources() {
                 if !self.authority.allowed.allows(own.name, prefix.ip()) {
-                    self.add(own, format!("packets from {prefix}"), &Refusal::Address(*prefix));
+                    self.add(
+                        own,
+                        format!("packets from {prefix}"),
+                        &Refusal::Address(*prefix),
+                        &port.addresses(),
+                    );
                 }
             }
         }
@@ -78,6 +92,7 @@ impl<'a> Refusals<'a> {
                 host,
                 format!("the labels of the project {project}"),
                 &Refusal::Project(project.clone()),
+                addresses,
             );
         }
         for &address in addresses {
@@ -92,18 +107,16 @@ impl<'a> Refusals<'a> {
             let network = entry.map(|entry| entry.network.name.to_string());
             let foreign = network.filter(|network| !host.may_use_network(network));
             let refusal = foreign.map_or(Refusal::Address(address.into()), Refusal::Network);
-            self.add(host, format!("the address {address}"), &refusal);
+            self.add(host, format!("the address {address}"), &refusal, &[address]);
         }
     }
 
     fn check_names(&mut self, host: &Host) {
         let tables = self.parts.names.iter();
         for (id, refusal) in tables.flat_map(|table| table.names().refused(self.authority, host.name)) {
-            self.add(
-                host,
-                format!("the name {}", id.hostname().trim_end_matches('.')),
-                &refusal,
-            );
+            let name = id.hostname().trim_end_matches('.');
+            let refused = self.add(host, format!("the name {name}"), &refusal, &[id.ip()]);
+            refused.name = Some(name.to_owned());
         }
     }
 }

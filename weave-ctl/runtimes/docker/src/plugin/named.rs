@@ -33,6 +33,8 @@ const MAX_DRAWS: u32 = 1000;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the networks are compared with Docker's list.
 const INTERVAL: Duration = Duration::from_secs(30);
+/// The same while a network is refused, so that `doctor` soon stops reporting a refusal that an admin has lifted.
+const REFUSED_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay of that comparison after `CreateNetwork`. Docker lists a network only after the call.
 const SOON: Duration = Duration::from_millis(300);
 
@@ -361,7 +363,7 @@ impl<B: Backend> Plugin<B> {
         loop {
             let asked = Instant::now();
             // This comes first, as it must not wait for Docker.
-            self.settle_all().await;
+            let mut has_refusal = self.settle_all().await;
             let before = self.networks.all();
             if let Ok(Ok(listed)) = tokio::time::timeout(INTERVAL / 2, self.learn()).await {
                 for (id, known) in &before {
@@ -369,25 +371,28 @@ impl<B: Backend> Plugin<B> {
                         self.delete_network(id).await;
                     }
                 }
-                self.settle_all().await;
+                has_refusal = self.settle_all().await;
                 self.release_all_unused().await;
             }
             let is_awaited = |known: &Known| known.name.is_none() && is_new(known, asked);
             if !self.networks.all().values().any(is_awaited) {
-                let _ = tokio::time::timeout(INTERVAL, self.changes.created.notified()).await;
+                let interval = if has_refusal { REFUSED_INTERVAL } else { INTERVAL };
+                let _ = tokio::time::timeout(interval, self.changes.created.notified()).await;
             }
             tokio::time::sleep(SOON).await;
         }
     }
 
-    /// Holds the networks whose names are known, and tells `doctor` which ones are at fault.
-    async fn settle_all(&self) {
+    /// Holds the networks whose names are known, and tells `doctor` which ones are at fault. Returns whether any is refused.
+    async fn settle_all(&self) -> bool {
+        let mut has_refusal = false;
         for (id, known) in self.networks.all() {
             let Some(name) = &known.name else { continue };
             let checked = match known.kind {
                 Kind::Foreign => check_disjoint(&self.backend.networks(), &known.subnets).map(|()| None),
                 _ => self.settle(&id).await,
             };
+            has_refusal |= checked.is_err();
             let notice = match checked {
                 _ if self.networks.get(&id).is_none() => None,
                 // Weave Net accepts such a network, so it is not refused.
@@ -401,6 +406,7 @@ impl<B: Backend> Plugin<B> {
             };
             notices::set(&id, notice);
         }
+        has_refusal
     }
 
     async fn release_all_unused(&self) {

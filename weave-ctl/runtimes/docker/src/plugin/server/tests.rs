@@ -341,6 +341,35 @@ async fn a_fault_is_cleared_as_soon_as_the_network_is_held() {
     assert!(!crate::notices::all().contains(&fault));
 }
 
+#[tokio::test]
+async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
+    use std::time::Duration;
+
+    let plugin = plugin(RecordingBackend::default())();
+    let known = Known {
+        kind: Kind::Unchecked,
+        name: Some("granted".to_owned()),
+        ..Known::default()
+    };
+    plugin.networks.add("granted", known);
+    let wait_reported = async |expected| {
+        while format!("{:?}", crate::notices::all()).contains("network granted") != expected {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    let check = async {
+        wait_reported(true).await;
+        plugin
+            .networks
+            .change("granted", |known| known.kind = Kind::Default);
+        wait_reported(false).await;
+    };
+    tokio::select! {
+        () = plugin.follow_networks() => unreachable!(),
+        checked = tokio::time::timeout(Duration::from_secs(20), check) => checked.unwrap(),
+    }
+}
+
 #[test]
 fn networks_are_described_by_name_and_id() {
     let networks = Networks::default();
