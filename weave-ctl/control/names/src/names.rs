@@ -13,8 +13,10 @@
 //! - A peer answers a later version of one of its entries with a correction.
 
 mod ipv6;
+mod merge;
 mod retained;
 mod signed;
+mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,17 +25,19 @@ use std::time::Duration;
 
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::Checksum;
-use weave_mesh::records::{Limits, Provenance, Shares, correction};
-use weave_mesh::signing::Signature;
+use weave_mesh::records::{Limits, Provenance, Shares};
 use weave_types::Now;
 use weave_types::hostname::{Hostname, InvalidHostname, strip_domain};
 use weave_types::name::PeerName;
 
 use self::ipv6::{IPV4_ONLY_NAME, RANGE_NAME, is_internal};
+use self::merge::Pending;
+pub(super) use self::merge::{MergeResult, Received};
 use self::retained::Retained;
 use self::signed::Signed;
+use self::withheld::Withheld;
 use super::authority::Authority;
-use super::entry::{Id, MAX_VERSION, Readiness, Scope, State, Tags};
+use super::entry::{Id, Readiness, Scope, State, Tags};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "nameserver";
@@ -103,46 +107,11 @@ impl ChangedAnswers {
     }
 }
 
-/// Entry received from another peer.
-#[derive(Debug, Clone)]
-pub(super) struct Received {
-    pub(crate) id: Id,
-    pub(crate) state: State,
-    /// Time since the deletion; zero for a live entry.
-    pub(crate) age: Duration,
-    pub(crate) signature: Option<Signature>,
-}
-
-/// Result of merging received entries.
-#[derive(Debug, Default)]
-pub(super) struct MergeResult {
-    /// Entries that were new or newer than the local ones.
-    pub(crate) merged: Ids,
-    /// Entries of this host that other peers had wrong; their correction must be broadcast.
-    pub(crate) corrected: Ids,
-    /// All received entries that are in the table now.
-    pub(crate) present: Ids,
-}
-
 #[derive(Debug, Clone, Copy)]
 struct Stored {
     state: State,
     /// Time at which a tombstone is removed.
     expires: Now,
-}
-
-#[derive(Debug, Clone, Copy)]
-struct Pending {
-    stored: Stored,
-    signature: Option<Signature>,
-    until: Now,
-}
-
-/// Names of this host that are registered, but not published because their addresses lead elsewhere.
-#[derive(Debug, Default)]
-struct Withheld {
-    addresses: BTreeSet<IpAddr>,
-    ids: Ids,
 }
 
 /// Table of DNS entries; see the module documentation.
@@ -412,34 +381,6 @@ impl Names {
         Ok(())
     }
 
-    fn insert_withheld(&mut self, id: Arc<Id>) -> Result<(), NameError> {
-        if self.withheld.ids.len() >= MAX_PER_ORIGIN {
-            return Err(NameError::TooMany(MAX_PER_ORIGIN));
-        }
-        self.local_changes.insert(Arc::clone(&id));
-        self.withheld.ids.insert(id);
-        Ok(())
-    }
-
-    /// Takes this host's names for these addresses out of the cluster, and publishes those that earlier calls have withheld
-    /// for other addresses. Withheld names stay registered: they are saved, and can be removed.
-    pub fn withhold(&mut self, out: &mut dyn ChannelContext, addresses: BTreeSet<IpAddr>) {
-        if addresses == self.withheld.addresses {
-            return;
-        }
-        let is_affected = |id: &Id| !is_internal(id) && addresses.contains(&id.ip());
-        let affected = Ids::from_iter(self.own().filter(|id| is_affected(id)).cloned());
-        self.delete_any_where(out, is_affected);
-        self.withheld.ids.extend(affected);
-        let released = Vec::from_iter(self.withheld.ids.extract_if(.., |id| !is_affected(id)));
-        self.withheld.addresses = addresses;
-        for id in released {
-            if let Err(error) = self.insert(out, id.marked_container(), id.ip(), id.hostname()) {
-                tracing::warn!(%error, hostname = id.hostname(), "cannot publish a name again");
-            }
-        }
-    }
-
     /// Deletes the matching names of this host, also in their projects, and returns their number.
     pub fn remove(&mut self, out: &mut dyn ChannelContext, filter: &Filter) -> usize {
         let is_owned = |id: &Id| {
@@ -667,155 +608,6 @@ impl Names {
         if state.is_live() {
             self.mark_answer_changed(id);
         }
-    }
-
-    /// Merges a received entry (control.md 2.2, steps 2 to 4).
-    pub(super) fn merge_entry(
-        &mut self,
-        out: &dyn ChannelContext,
-        received: Received,
-        result: &mut MergeResult,
-    ) {
-        if !self.is_acceptable(&received) {
-            return self.skip(1);
-        }
-        let Received {
-            id,
-            mut state,
-            mut age,
-            mut signature,
-        } = received;
-        let now = out.now();
-        self.latest = now;
-        let stored = self.stored(&id);
-        let mut corrects = false;
-        if id.origin() == self.local_peer {
-            // Only this host changes its entries: another version stems from an earlier run of this daemon.
-            if let Some((id, stored)) = stored {
-                let differs = state.tombstone != stored.state.tombstone;
-                if let Some(version) = correction(stored.state.version, state.version, differs, MAX_VERSION) {
-                    let state = State {
-                        version,
-                        ..stored.state
-                    };
-                    self.set(&id, state, stored.expires);
-                    result.corrected.insert(Arc::clone(&id));
-                }
-                result.present.insert(id);
-                return;
-            }
-            if state.is_live() {
-                state = State {
-                    version: state.next_version(),
-                    tombstone: tombstone(out),
-                };
-                age = Duration::ZERO;
-                signature = None;
-                corrects = true;
-            }
-        } else if !out.is_known(id.origin()) {
-            // An entry that is not later than the stored one was not verified.
-            if stored.is_none_or(|(_, stored)| state.is_later_than(stored.state)) {
-                self.add_pending(
-                    now,
-                    Received {
-                        id,
-                        state,
-                        age,
-                        signature,
-                    },
-                );
-            }
-            return;
-        }
-        let expires = now + TOMBSTONE_LIFE.saturating_sub(age);
-        let id = match stored {
-            Some((id, stored)) if state.is_later_than(stored.state) => {
-                // A deletion that is news here may be news to other peers too, so its tombstone gets the full lifetime,
-                // whatever its age.
-                let late = stored.state.is_live() && !state.is_live();
-                self.set(&id, state, if late { now + TOMBSTONE_LIFE } else { expires });
-                self.keep_signature(&id, signature);
-                result.merged.insert(Arc::clone(&id));
-                id
-            }
-            Some((id, _)) => id,
-            None if !state.is_live() && expires <= now => return,
-            None if !self.make_room(now, id.origin()) => return self.skip(1),
-            None => {
-                let id = Arc::new(id);
-                self.set(&id, state, expires);
-                self.keep_signature(&id, signature);
-                if corrects {
-                    result.corrected.insert(Arc::clone(&id))
-                } else {
-                    result.merged.insert(Arc::clone(&id))
-                };
-                id
-            }
-        };
-        result.present.insert(id);
-    }
-
-    /// Keeps an entry of a peer that is not in the topology: the peer has left, or has joined only now.
-    fn add_pending(&mut self, now: Now, received: Received) {
-        let Received {
-            id,
-            state,
-            age,
-            signature,
-        } = received;
-        let expires = now + TOMBSTONE_LIFE.saturating_sub(age);
-        let stored = Stored { state, expires };
-        let room = self.pending.len() < MAX_PENDING;
-        match self.pending.get_mut(&id) {
-            Some(known) if state.is_later_than(known.stored.state) => {
-                known.stored = stored;
-                known.signature = signature;
-            }
-            Some(_) => {}
-            None if room => {
-                let until = now + PENDING_LIFE;
-                self.pending.insert(
-                    Arc::new(id),
-                    Pending {
-                        stored,
-                        signature,
-                        until,
-                    },
-                );
-            }
-            None => self.skip(1),
-        }
-    }
-
-    /// Merges pending entries of peers that have joined the topology.
-    pub fn merge_pending(&mut self, out: &mut dyn ChannelContext) {
-        let now = out.now();
-        self.pending.retain(|_, pending| pending.until > now);
-        let known = |id: &Arc<Id>, _: &mut Pending| out.is_known(id.origin());
-        let known: Vec<(Arc<Id>, Pending)> = self.pending.extract_if(.., known).collect();
-        let mut result = MergeResult::default();
-        for (
-            id,
-            Pending {
-                stored, signature, ..
-            },
-        ) in known
-        {
-            let received = Received {
-                id: Arc::unwrap_or_clone(id),
-                state: stored.state,
-                signature,
-                age: TOMBSTONE_LIFE.saturating_sub(stored.expires.saturating_sub(now)),
-            };
-            self.merge_entry(out, received, &mut result);
-        }
-        if !result.merged.is_empty() {
-            self.changed.extend(result.merged.iter().map(|id| id.key()));
-            out.gossip(super::gossip::partial_gossip(result.merged));
-        }
-        self.announce(out, result.corrected);
     }
 
     /// Periodic task: merges pending entries and removes expired tombstones and retained entries.

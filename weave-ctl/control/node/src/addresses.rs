@@ -1,11 +1,12 @@
 //! Address allocation: the allocator, and the requests that wait for it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_ipam::allocator::{Allocator, Changes, Persisted};
 use weave_ipam::operations::{self as ipam, ClaimOptions, IpamError};
 use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range};
+use weave_types::name::PeerName;
 
 use crate::request::Answer;
 use crate::{ContainerLife, Reply, RequestError, RequestId, is_docker_id};
@@ -22,6 +23,13 @@ pub(crate) enum Timing {
     AfterSave,
 }
 
+/// Part of the allocator's state from which the allowed addresses follow. Most allocations leave it as it is.
+#[derive(PartialEq)]
+struct Layout {
+    owners: Vec<(Range, PeerName)>,
+    subnets_in_use: BTreeSet<Cidr>,
+}
+
 /// Allocator of this host.
 pub(crate) struct Addresses {
     allocator: Allocator,
@@ -31,6 +39,8 @@ pub(crate) struct Addresses {
     waiting: BTreeMap<RequestId, Timing>,
     /// Parts of the range that this host owned when it was last asked.
     own_ranges: Vec<Cidr>,
+    /// Layout at the last call of [`Self::take_layout_change`].
+    layout: Option<Layout>,
 }
 
 impl Addresses {
@@ -40,6 +50,7 @@ impl Addresses {
             range,
             waiting: BTreeMap::new(),
             own_ranges: Vec::new(),
+            layout: None,
         }
     }
 
@@ -148,11 +159,23 @@ impl Addresses {
         (std::mem::replace(&mut self.own_ranges, ranges) != self.own_ranges).then(|| self.own_ranges.clone())
     }
 
+    /// Returns whether the owners of the range, or the subnets in use on this host, have changed since the last call.
+    pub(crate) fn take_layout_change(&mut self) -> bool {
+        let in_use = self.allocator.addresses_in_use();
+        let layout = Layout {
+            owners: self.allocator.owned_ranges(),
+            subnets_in_use: in_use.map(Cidr::network).collect(),
+        };
+        let earlier = self.layout.replace(layout);
+        earlier != self.layout
+    }
+
     /// Returns to the state on the disk, as after a crash. This is safe because nobody has seen the newer state. Returns
     /// the requests that were waiting.
     pub(crate) fn roll_back(&mut self, on_disk: Option<Persisted>) -> Vec<RequestId> {
         self.allocator.take_replies();
         self.allocator.undo(on_disk);
+        self.layout = None;
         std::mem::take(&mut self.waiting).into_keys().collect()
     }
 }

@@ -334,6 +334,7 @@ impl Node {
         };
         let deadlines = [
             Some(self.next_tick),
+            self.is_allowed_stale.then_some(Now::ZERO),
             start,
             self.gossip.mesh.next_deadline(),
             self.gossip.allocator().and_then(Allocator::next_deadline),
@@ -432,7 +433,7 @@ impl Node {
             self.settle(time);
             self.serve_indirect(time);
             self.paths.flush(time.now, &mut self.gossip.mesh);
-            self.announce_allowed(time);
+            self.announce_allowed();
             let Gossip { mesh, parts, .. } = &mut self.gossip;
             let is_sent_to_each = self.paths.is_end_to_end() && !mesh.is_partial();
             let filters = parts.multicast.take_filters(mesh, is_sent_to_each);
@@ -454,7 +455,6 @@ impl Node {
             self.settle(time);
         }
         self.commit(time);
-        self.announce_allowed(time);
         let given = || self.gossip.mesh.target_addresses();
         if given().ne(self.given_peers.iter().copied()) {
             self.given_peers = given().collect();

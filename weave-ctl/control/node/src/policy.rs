@@ -689,7 +689,7 @@ impl Policy {
             world.set_holder(&endpoint.addresses, cluster.holder(&endpoint).as_ref());
             world.set_unfiltered(&endpoint.addresses, &endpoint.unfiltered);
         }
-        self.members.add_limited_hosts(records, &mut world);
+        self.members.add_limited_hosts(self.own, records, &mut world);
         for (ifindex, port) in self.ports.iter() {
             let holder = port.endpoint.as_ref().and_then(|own| cluster.holder(own));
             let addresses = port.addresses();

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use weave_membership::roster::{Credentials, Digest, PublicKey, Purpose, Roster};
-use weave_types::name::PeerName;
 
 use crate::records::{Entry, Records};
 
@@ -32,12 +31,6 @@ impl Entry {
 }
 
 impl Records {
-    /// Returns the peer name of this host.
-    #[must_use]
-    pub fn own_name(&self) -> PeerName {
-        self.own
-    }
-
     /// Returns the roster, if it decides whose records count.
     #[must_use]
     pub fn locked(&self) -> Option<&Roster> {

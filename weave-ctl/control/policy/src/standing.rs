@@ -3,10 +3,9 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use weave_membership::roster::Host;
+use weave_membership::roster::{Host, Roster};
 use weave_mesh::records::Standing;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
@@ -77,12 +76,7 @@ impl Records {
         let owners = |endpoint: &Endpoint| {
             Vec::from_iter(endpoint.addresses.iter().filter_map(|address| owner(*address)))
         };
-        let hosts = self
-            .locked()
-            .into_iter()
-            .flat_map(|roster| roster.hosts().values());
-        let limited = hosts.filter(|host| host.is_member() && host.has_scope());
-        let limited = BTreeMap::from_iter(limited.map(|host| (host.name, host)));
+        let limited = self.locked().map(Roster::scoped_members).unwrap_or_default();
         let mut all = Vec::new();
         for (host, endpoint) in self.remote_endpoints() {
             let may_run = |host: &&Host| host.may_run(&endpoint.workload.namespace);

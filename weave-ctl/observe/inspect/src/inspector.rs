@@ -3,6 +3,7 @@
 mod check;
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -305,13 +306,8 @@ impl Inspector {
                 serde_json::to_value(Outcome::Opening)
             }
             Request::Probe(_, probe) => {
-                let (report, world) = self.state().await?;
-                let is_inside = |scope: Scope<'_>| {
-                    world
-                        .workload(probe.address)
-                        .is_some_and(|one| scope.has(&one.namespace))
-                };
-                if !asker.scope(&report).is_none_or(is_inside) {
+                let world = world(&self.0.node).await?;
+                if !self.is_in_scope(asker, &world, probe.address).await? {
                     return serde_json::to_value(Outcome::Failed(OUT_OF_SCOPE.to_owned()))
                         .map_err(RequestError::internal);
                 }
@@ -333,6 +329,20 @@ impl Inspector {
             let _ = self.0.recorder.send(Query::Probed(ifindex, to, port)).await;
         }
         outcome
+    }
+
+    /// Returns whether the asker's scope, if it has one, includes the container with this address.
+    async fn is_in_scope(&self, asker: Asker, world: &World, address: IpAddr) -> Result<bool, RequestError> {
+        if asker == Asker::ThisHost {
+            return Ok(true);
+        }
+        let report = (self.0.report)(Detail::All).await?;
+        let is_inside = |scope: Scope<'_>| {
+            world
+                .workload(address)
+                .is_some_and(|one| scope.has(&one.namespace))
+        };
+        Ok(asker.scope(&report).is_none_or(is_inside))
     }
 
     /// Describes this host, as far as the asker may know it.

@@ -1,10 +1,11 @@
 //! Scope and grants of a host, which admins set (wire.md 13.9).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use weave_types::address::IpNetwork;
 use weave_types::hostname::strip_domain;
+use weave_types::name::PeerName;
 
 use super::{Host, PublicKey, Role, Roster, Statement};
 
@@ -112,6 +113,16 @@ impl Host {
 }
 
 impl Roster {
+    /// Returns the members that have a scope, by peer name.
+    #[must_use]
+    pub fn scoped_members(&self) -> BTreeMap<PeerName, &Host> {
+        let scoped = self
+            .hosts()
+            .values()
+            .filter(|host| host.is_member() && host.has_scope());
+        scoped.map(|host| (host.name, host)).collect()
+    }
+
     /// Returns the statement that gives a host this scope and these grants.
     #[must_use]
     pub fn grant(&self, key: PublicKey, new: &Grants) -> Statement {
@@ -139,8 +150,6 @@ impl Roster {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use weave_types::name::PeerName;
-
     use super::super::{Applicant, Hex, Purpose, SecretKey};
     use super::*;
 

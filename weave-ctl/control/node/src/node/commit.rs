@@ -35,7 +35,7 @@ impl Node {
             addresses.and_then(Addresses::take_changes)
         };
         if changes.is_some() {
-            self.is_allowed_stale = true;
+            self.check_layout();
             self.gossip.parts.policy.ring_changed();
             self.addresses_changed(time);
         }

@@ -1,6 +1,7 @@
 //! Effects of the roster on the other parts: connections, next hops, network policy, addresses and the disk.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use weave_api_types::hosts::Refused;
@@ -162,24 +163,30 @@ impl Node {
         ))
     }
 
+    /// Marks the allowed addresses as stale if a change of the allocator affects them.
+    pub(super) fn check_layout(&mut self) {
+        let parts = &mut self.gossip.parts;
+        if parts.trust.locked().is_some()
+            && let Some(addresses) = &mut parts.addresses
+        {
+            self.is_allowed_stale |= addresses.take_layout_change();
+        }
+    }
+
     /// Outputs the addresses that each host may use, if they have changed.
-    pub(super) fn announce_allowed(&mut self, time: Time) {
-        if !std::mem::take(&mut self.is_allowed_stale) {
+    pub(super) fn announce_allowed(&mut self) {
+        if !self.is_allowed_stale {
             return;
         }
-        let allowed = self
-            .gossip
-            .parts
-            .trust
-            .locked_members()
-            .map(|members| self.derive_allowed(members));
+        // Later changes are compared with the layout from which this table is derived.
+        self.check_layout();
+        self.is_allowed_stale = false;
         let members = self.gossip.parts.trust.locked_members().cloned();
-        if let Some((names, (members, allowed))) =
-            self.gossip.parts.names.as_mut().zip(members.zip(allowed.clone()))
+        let allowed = members.as_ref().map(|members| self.derive_allowed(members));
+        if let Some(names) = &mut self.gossip.parts.names
+            && let Some((members, allowed)) = members.zip(allowed.clone())
         {
             names.channel().set_authority(Authority { members, allowed });
-            self.out
-                .extend(names.take_zone_update(time.now).map(Output::Zone));
         }
         if self.allowed.as_ref() != Some(&allowed) {
             if let Some(allowed) = &allowed {
@@ -212,14 +219,12 @@ impl Node {
             self.paths.distrust_inherited();
         }
         for name in new {
-            let remembered = self.gossip.mesh.remembered(name);
-            let known = remembered.map(|peer| peer.addresses.clone()).unwrap_or_default();
+            let known = self.cut_off(time, name);
             let targets = known.iter().flat_map(|at| self.gossip.mesh.direct_at(*at));
             let targets = Vec::from_iter(targets.map(str::to_owned));
             if !targets.is_empty() && (evicted.contains(&name) || expired.contains(&name)) {
                 self.saving.retarget(INTERNAL, TargetChange::Forget(targets));
             }
-            self.cut_off(time, name);
         }
         if evicted != self.effects.evicted || !expired.is_empty() {
             self.gossip
@@ -228,13 +233,14 @@ impl Node {
         self.effects.evicted = evicted;
     }
 
-    /// Ends the sessions of a former member, and removes its next hops, IPsec states and names.
-    pub(super) fn cut_off(&mut self, time: Time, name: PeerName) {
+    /// Ends the sessions of a former member, and removes its next hops, IPsec states and names. Returns its known addresses.
+    pub(super) fn cut_off(&mut self, time: Time, name: PeerName) -> Vec<SocketAddr> {
         let remembered = self.gossip.mesh.remembered(name);
         let known = remembered.map(|peer| peer.addresses.clone()).unwrap_or_default();
         self.paths.evict(name, &known);
         self.gossip
             .names(time, |names, out| names.channel().mark_departed(out, name));
+        known
     }
 
     /// Proves this host's key on a connection that was made with the password, unless that has been done.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
+use weave_membership::roster::Roster;
 use weave_mesh::records::Standing;
 use weave_policy::records::{Endpoint, Records};
 use weave_policy::world::World;
@@ -154,14 +155,9 @@ impl Members {
     }
 
     /// Adds the address space of the other hosts with a scope to a snapshot.
-    pub(super) fn add_limited_hosts(&self, records: &Records, world: &mut World) {
-        let hosts = records
-            .locked()
-            .into_iter()
-            .flat_map(|roster| roster.hosts().values());
-        let limited =
-            hosts.filter(|host| host.is_member() && host.has_scope() && host.name != records.own_name());
-        let limited = BTreeMap::from_iter(limited.map(|host| (host.name, host)));
+    pub(super) fn add_limited_hosts(&self, own: PeerName, records: &Records, world: &mut World) {
+        let mut limited = records.locked().map(Roster::scoped_members).unwrap_or_default();
+        limited.remove(&own);
         for (space, owner) in self.allowed.iter().flat_map(|allowed| &allowed.owners) {
             if let Some(host) = limited.get(owner) {
                 world.limit(*space, &host.nickname, &host.grants.projects);

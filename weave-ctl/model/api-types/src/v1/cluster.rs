@@ -213,7 +213,7 @@ impl fmt::Display for AppliedRevocation {
     }
 }
 
-/// What an admin has allowed a host besides its own addresses and names.
+/// Permissions that an admin has given a host, beyond its own addresses and names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Grants {

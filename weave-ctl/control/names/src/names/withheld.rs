@@ -1,0 +1,48 @@
+//! Withholding of this host's names while their addresses lead elsewhere.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weave_mesh::channel::ChannelContext;
+
+use super::ipv6::is_internal;
+use super::{Ids, MAX_PER_ORIGIN, NameError, Names};
+use crate::entry::Id;
+
+/// Names of this host that are registered, but not published because their addresses lead elsewhere.
+#[derive(Debug, Default)]
+pub(super) struct Withheld {
+    pub(super) addresses: BTreeSet<IpAddr>,
+    pub(super) ids: Ids,
+}
+
+impl Names {
+    pub(super) fn insert_withheld(&mut self, id: Arc<Id>) -> Result<(), NameError> {
+        if self.withheld.ids.len() >= MAX_PER_ORIGIN {
+            return Err(NameError::TooMany(MAX_PER_ORIGIN));
+        }
+        self.local_changes.insert(Arc::clone(&id));
+        self.withheld.ids.insert(id);
+        Ok(())
+    }
+
+    /// Takes this host's names for these addresses out of the cluster, and publishes those that earlier calls have withheld
+    /// for other addresses. Withheld names stay registered: they are saved, and can be removed.
+    pub fn withhold(&mut self, out: &mut dyn ChannelContext, addresses: BTreeSet<IpAddr>) {
+        if addresses == self.withheld.addresses {
+            return;
+        }
+        let is_affected = |id: &Id| !is_internal(id) && addresses.contains(&id.ip());
+        let affected = Ids::from_iter(self.own().filter(|id| is_affected(id)).cloned());
+        self.delete_any_where(out, is_affected);
+        self.withheld.ids.extend(affected);
+        let released = Vec::from_iter(self.withheld.ids.extract_if(.., |id| !is_affected(id)));
+        self.withheld.addresses = addresses;
+        for id in released {
+            if let Err(error) = self.insert(out, id.marked_container(), id.ip(), id.hostname()) {
+                tracing::warn!(%error, hostname = id.hostname(), "cannot publish a name again");
+            }
+        }
+    }
+}
