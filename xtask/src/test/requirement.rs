@@ -103,7 +103,8 @@ impl Requirement {
             Self::Cnitool => &built("tools/cnitool"),
             Self::Compose2 => &built(crate::docker::COMPOSE),
             Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
-            Self::Criu => "criu check",
+            // CRIU tests TCP repair on the loopback interface.
+            Self::Criu => "ip link set lo up && criu check",
             Self::Dpkg => "test -e /var/lib/dpkg/status",
             Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
             Self::MeshLibrary => "go version && test -d /usr/share/gocode/src/github.com/weaveworks/mesh",
