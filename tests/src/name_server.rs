@@ -85,7 +85,10 @@ impl Drop for NameServer {
 impl State {
     fn serve_udp(&self) {
         let mut query = [0; 4096];
-        while let Ok((length @ 1.., client)) = self.udp.recv_from(&mut query) {
+        // `recv_from` may panic after a shutdown, which gives it no address.
+        while let Ok(1..) = self.udp.peek(&mut query)
+            && let Ok((length, client)) = self.udp.recv_from(&mut query)
+        {
             if let Some(response) = self.respond(&query[..length], MAX_DATAGRAM) {
                 let _ = self.udp.send_to(&response, client);
             }

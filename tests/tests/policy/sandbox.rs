@@ -88,7 +88,8 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
         lasting.request()?;
         let _typo = site.run("typo", "--net=weave --label=weave.egress=example.org:443,https://example.com")?;
         site.expect("typo", &[], &["example.org:443", &format!("{SITE}:443")])?;
-        site.wait_printed("doctor", &["weave.egress is malformed"])
+        let _loose = site.run("loose", "--label=weave.egress=")?;
+        site.wait_printed("doctor", &["weave.egress is malformed", "weave.egress of loose has no effect"])
     });
 }
 

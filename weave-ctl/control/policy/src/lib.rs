@@ -48,6 +48,8 @@ pub mod compile;
 pub mod document;
 pub mod domains;
 mod error;
+#[cfg(test)]
+mod exit_tests;
 pub mod explain;
 mod field;
 #[doc(hidden)]

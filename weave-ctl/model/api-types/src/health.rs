@@ -161,6 +161,8 @@ pub enum Notice {
     Lost(String),
     /// A running Docker container cannot be attached.
     NotAttached(String),
+    /// The container with this name has the label `weave.egress`, but is not attached.
+    LabelIgnored(String),
     /// Docker's network `weave` is missing, or not as the options say.
     DockerNetwork(String),
     /// Another network of Docker has to be created anew.

@@ -116,6 +116,9 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::NotAttached(text) => Finding::problem(Code::ContainerNotAttached, text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),
+        Notice::LabelIgnored(name) => Finding::problem(Code::ContainerNotAttached, format!("the label weave.egress of {name} has no effect"))
+            .why("weave restricts only attached containers, so this one can connect to anything")
+            .run("create it again with --net=weave"),
         Notice::PeerDropped(text) => Finding::warning(Code::PeerDropped, text)
             .why("only other hosts may use weave's ports, and that interface seems to lead to containers or virtual machines")
             .run("if the sender is a peer behind a VPN or another link to other hosts: weave connect ADDRESS, on this host")

@@ -378,6 +378,8 @@ impl Watcher {
         let found = self.find(id).await.map_err(Error::from)?;
         let gateway_port = format!("gwbridge:{id}");
         crate::notices::set(&gateway_port, None);
+        let label = format!("label:{id}");
+        crate::notices::set(&label, None);
         match &found {
             Some(found) if found.running => self.known.update(found).await,
             Some(_) => {}
@@ -402,6 +404,15 @@ impl Watcher {
         let ours = Vec::from_iter(ours.into_iter().map(|record| record.port));
         let is_ours = |one: &NetworkEndpoint| ours.contains(&plugin_pair::port(&one.id));
         self.set_client(id, Some(found.as_client(is_ours)));
+        if ours.is_empty()
+            && found.network_mode != "none"
+            && found.labels.contains_key(weave_policy::sandbox::LABEL)
+        {
+            crate::notices::set(
+                &label,
+                Some(weave_api_types::Notice::LabelIgnored(found.name.clone())),
+            );
+        }
         let opened = match found.open(id) {
             Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {
                 tracing::debug!(%error, "skipping container");

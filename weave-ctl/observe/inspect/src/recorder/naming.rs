@@ -106,6 +106,9 @@ impl Naming<'_> {
         let local = self.local_end(counted, remote.kind);
         let why = self.objection(counted);
         let is_audit = why.as_ref().is_some_and(Ruling::is_audit);
+        // No port counts what this host drops in front of a published port or behind a service.
+        let is_judged_by_host = counted.is_forwarded || remote.kind == Kind::Host;
+        let is_dropped = is_judged_by_host && why.is_some() && !is_audit && counted.counts.accepted == 0;
         let (rule, near_miss) = match why {
             Some(ruling) => (Some(ruling.reason), ruling.near_miss),
             None => (counted.is_denied().then(|| NO_RULE.to_owned()), None),
@@ -121,7 +124,7 @@ impl Naming<'_> {
             from,
             to,
             port: counted.port(),
-            denied: counted.is_denied(),
+            denied: counted.is_denied() || is_dropped,
             at_client: counted.is_at_client(),
             connections: counted.counts.connections,
             probes: counted.is_probe.into(),
