@@ -13,6 +13,9 @@ use crate::process::LIMIT;
 const HEADER: usize = 12;
 const TYPE_A: u8 = 1;
 const TYPE_CNAME: u8 = 5;
+const TYPE_SRV: u8 = 33;
+/// Target and port in the SRV record of every name that exists.
+const SERVICE: (&str, u16) = ("mirror.example.com", 8000);
 /// Length beyond which a response over UDP is truncated, in bytes.
 const MAX_DATAGRAM: usize = 512;
 
@@ -135,6 +138,10 @@ impl State {
                     .iter()
                     .map(|address| record(&second, TYPE_A, &address.octets())),
             );
+        }
+        if !addresses.is_empty() && query[at + 2] == TYPE_SRV {
+            let service = [&[0; 4], &SERVICE.1.to_be_bytes()[..], &encode(SERVICE.0)].concat();
+            answers.push(record(&query[HEADER..=at], TYPE_SRV, &service));
         }
         let mut flags: u16 = if addresses.is_empty() { 0x8183 } else { 0x8180 };
         if HEADER + question.len() + answers.concat().len() > limit {

@@ -120,9 +120,9 @@ fn an_address_of_this_host_does_not_open_another_host_that_has_it_too() {
             check_arrives(host.netns(), 1, || send_to(host, 1))?;
         }
         apply(own, &[no_egress("client")])?;
-        check_arrives(own.netns(), 2, || send_to(own, 2))?;
-        // The allowed frame fills the cache of verdicts for the same flow.
-        check_dropped(lab, &receiver(other.netns(), 2)?, || send_to(own, 2).and(send_to(other, 2)))
+        check_dropped(lab, &receiver(own.netns(), 2)?, || send_to(own, 2))?;
+        // The query to WeaveDNS is allowed, and fills the cache of verdicts for the same flow.
+        check_dropped(lab, &receiver(other.netns(), 53)?, || send_to(own, 53).and(send_to(other, 53)))
     });
 }
 

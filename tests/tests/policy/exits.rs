@@ -6,6 +6,7 @@ use weave_tests::compose::{in_project, write_file};
 use weave_tests::echo::Server;
 use weave_tests::engine::GATEWAY;
 use weave_tests::policy::{apply, deny_egress, network_policy, run_with_file};
+use weave_tests::process::{LIMIT, wait_for};
 
 use super::outside::{METADATA, OTHER, SITE, Site, check_closed, plan, reach};
 
@@ -92,7 +93,7 @@ fn an_interface_without_a_port_is_reported() {
 #[test]
 #[ignore = "needs root"]
 fn published_ports_judge_the_real_client() {
-    plan(1).test("pol-publish", |lab| {
+    plan(2).test("pol-publish", |lab| {
         let site = Site::start(lab)?;
         let host = site.engine.host();
         let clients = json!([
@@ -121,6 +122,9 @@ fn published_ports_judge_the_real_client() {
         apply(host, &[network_policy("db", "db", json!({}))])?;
         check_closed(site.outside.netns(), &[&frontend])?;
         reach(host.netns(), "127.0.0.1:8080")?;
+        let other = lab.host(2)?;
+        other.launch(&["--ipalloc-init=consensus=1", &host.address().to_string()])?;
+        wait_for("the denial on another host", LIMIT, || other.weave(&["policy", "check", OTHER, &frontend])?.fails_with(2).map(Some))?;
         site.engine.sh("docker rm -f db")?;
         let _successor = site.run("successor", "--publish=8080:80")?;
         reach(&guests[2].netns, &frontend).map(drop)

@@ -60,7 +60,7 @@ fn check_replies(lab: &Lab) -> Result<()> {
     check_dropped(lab, &waiting, || forger.send_to(b"x", (server.ip, 80)))?;
     drop(waiting);
 
-    // A container and its own host reach each other; packets from another host are dropped.
+    // A host reaches its own container, but not the other way round; packets from another host are dropped.
     let expose = |number| {
         anyhow::Ok(
             lab.host(number)?
@@ -74,7 +74,7 @@ fn check_replies(lab: &Lab) -> Result<()> {
     let to = listener.local_addr()?;
     netns::inside(host.netns(), || Ok(TcpStream::connect_timeout(&to, LIMIT)?))?;
     host.open_port("tcp", 7000)?;
-    server.connect(&netns::inside(host.netns(), || {
+    server.cannot_connect(&netns::inside(host.netns(), || {
         Ok(TcpListener::bind((own, 7000))?)
     })?)?;
     let (echo, far) = (

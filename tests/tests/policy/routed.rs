@@ -217,7 +217,8 @@ fn egress_rules_hold_behind_imports_and_published_ports() {
         let mut open = reach(from, &outside, "lan")?;
         open.extend(reach(from, published, "db")?);
 
-        apply(host, &[network_policy("client", "client", json!({"policyTypes": ["Egress"]}))])?;
+        let own_host = port_at(bridge, 80).map(|at| json!({"ipBlock": {"cidr": format!("{}/{}", at.ip(), if at.is_ipv4() { 32 } else { 128 })}}));
+        apply(host, &[network_policy("client", "client", json!({"egress": [{"to": own_host}]}))])?;
         reach(from, &port_at(bridge, 80), "host")?;
         check_closed(&[(from, &outside), (from, published)])?;
         check_verdict(host, &client.ip.to_string(), outside[0], false)?;

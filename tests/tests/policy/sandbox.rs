@@ -151,6 +151,7 @@ git -c user.name=test -c user.email=test@example.org commit -qm first && git upd
 "#;
 /// Fetches from both with the programs of the host.
 const FETCH: &str = r#"
+echo 'http 8000/tcp' > /etc/services
 mkdir -p /tmp /etc/apt/apt.conf.d /var/lib/apt/lists/partial /var/cache/apt/archives/partial /var/lib/dpkg && cd /tmp && : > /var/lib/dpkg/status
 echo 'deb [trusted=yes] http://deb.example.com:8000 ./' > /etc/apt/sources.list
 apt-get -qq update && apt-get -qq download tool && cat tool_1_all.deb
@@ -174,15 +175,47 @@ fn apt_and_git_work_in_a_sandbox() {
             .into_iter()
             .filter(|path| std::fs::exists(path).unwrap_or(false));
         let mounts = String::from_iter(shared.map(|path| format!(" --volume={path}:{path}:ro")));
-        let _sandbox = site.run(
-            "box",
-            &format!("--net=weave --label=weave.egress=deb.example.com:8000,example.org:8000 {mounts}"),
-        )?;
-        let output = site.engine.docker(&["exec", "box", "sh", "-c", FETCH])?;
-        ensure!(output.stdout == "contents\ncloned\nrefused\n", "{output}");
-        site.wait_printed(
-            "policy suggest",
-            &["weave.egress=deb.example.com:8000,example.org:8000"],
-        )
+        let fetch = |options: &str| {
+            let options = format!("run --rm --net=weave --dns-search=. {mounts} {options} box sh -c");
+            site.engine
+                .docker(&Vec::from_iter(options.split_whitespace().chain([FETCH])))
+        };
+        // Without the label apt follows an SRV record, as it does at Debian's archive.
+        fetch(&format!("--name=first --dns={}", site.outside.address()))?.ok()?;
+        let suggested =
+            "weave.egress=_http._tcp.deb.example.com:53/udp,example.org:8000,mirror.example.com:8000";
+        site.wait_printed("policy suggest", &[&format!("{suggested},other.example:8000 ")])?;
+        for label in [suggested, "weave.egress=deb.example.com:8000,example.org:8000"] {
+            let output = fetch(&format!("--label={label}"))?;
+            ensure!(output.stdout == "contents\ncloned\nrefused\n", "{output}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
+    plan(1).test("pol-resolver", |lab| {
+        let site = Site::start(lab)?;
+        let engine = &site.engine;
+        let label = format!("--label=weave.egress=example.org:443,db:80,{OTHER}:443");
+        engine.sh(&format!("for job in 1 2 3; do docker run --rm --name job$job --net=weave {label} box sh -c 'echo | busybox nc example.org 443'; done"))?;
+        let _db = site.run("db", "--net=weave --network-alias=database")?;
+        let _sandbox = site.run("box", &format!("--net=weave {label} --add-host=fixed.example:{OTHER}"))?;
+        site.expect("box", &["db:80", "fixed.example:443"], &["fixed.example:80"])?;
+        site.wait_printed("ping box database:80", &["box cannot look up database"])?;
+        site.wait_printed("policy list", &["Label weave.egress enforce 1"])?;
+        site.wait_printed("flows", &["job1 example.org", "job2 example.org", "job3 example.org"])?;
+
+        let _late = site.run("late", &format!("{label} --dns={}", site.outside.address()))?;
+        engine.attach("late")?;
+        site.wait_printed("policy check late example.org:443", &["denied", "does not ask WeaveDNS"])?;
+
+        let weave = engine.host().binary().display();
+        engine.sh(&format!("docker $({weave} config) run -d --name proxied {label} box sleep 100000"))?;
+        site.expect("proxied", &["example.org:443"], &[])?;
+        engine.sh("docker network create side && docker network connect side proxied")?;
+        site.expect("proxied", &["example.org:443"], &["example.com:443"])
     });
 }

@@ -201,6 +201,17 @@ impl Containers {
             .unwrap_or_default()
     }
 
+    /// Returns whether an asker is on a Docker network of weave, and has no DNS servers of its own.
+    #[must_use]
+    pub fn uses_hosts_servers(&self, asker: Asker) -> bool {
+        // One that has ended is given the defaults.
+        let Some(container) = self.find(asker) else {
+            return true;
+        };
+        let mut networks = self.parts(container).into_iter().flat_map(|part| &part.networks);
+        networks.any(|one| one.is_weave) && self.nameservers(asker).is_empty()
+    }
+
     /// Returns all descriptions of a container.
     pub(crate) fn parts<'a>(&'a self, container: &'a Container) -> Vec<&'a Container> {
         match self.by_id.get(&container.id) {

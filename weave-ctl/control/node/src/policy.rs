@@ -13,6 +13,7 @@ mod events;
 mod history;
 mod members;
 mod ports;
+mod recent;
 mod reuse;
 mod secondary;
 mod status;
@@ -153,6 +154,8 @@ pub(crate) struct Policy {
     host_addresses: BTreeSet<IpAddr>,
     exemptions: BTreeMap<IpAddr, Exemption>,
     others: OtherInterfaces,
+    /// Existing and ended ports, by interface index.
+    recent: BTreeMap<u32, LocalPort>,
     /// See [`World::may_have_sandboxes`].
     may_have_sandboxes: bool,
     /// Additional source addresses of containers, with the revision for which they were found; `None` at the start.
@@ -220,6 +223,7 @@ impl Policy {
             host_addresses: BTreeSet::new(),
             exemptions: BTreeMap::new(),
             others: OtherInterfaces::default(),
+            recent: BTreeMap::new(),
             may_have_sandboxes: config.inherited == Some(InheritedRules::Labels),
             sources: None,
             directory: None,
@@ -322,6 +326,7 @@ impl Policy {
             PolicyInput::Ports(change) => self.ports.change(change),
             PolicyInput::OtherInterfaces(others) => {
                 self.others = others;
+                self.remember_secondary_ports();
                 self.revision += 1;
                 if self.ports.is_scanned() {
                     self.publish_containers(context.time);
@@ -609,6 +614,7 @@ impl Policy {
             .map(|(_, other)| other.since.saturating_add(1))
             .fold(context.time.unix_ms, u64::max);
         self.ports.label(ifindex, labelling, since);
+        self.remember_port(ifindex);
     }
 
     /// Labels the ports of pods that are known by their addresses only.

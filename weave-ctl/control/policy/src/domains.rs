@@ -11,7 +11,7 @@ use weave_types::hostname::{Hostname, strip_domain};
 
 use crate::document::{Peer, Tier};
 use crate::rules::RuleSet;
-use crate::workload::Workload;
+use crate::workload::{Port, Workload};
 use crate::world::World;
 use crate::{Direction, PolicyError};
 
@@ -150,14 +150,15 @@ impl World {
 
     /// Returns advice if a rule of the container at `own` has the name of a resolution, but does not apply to its address.
     #[must_use]
-    pub fn private_address_hint(&self, own: IpAddr, resolution: &Resolution) -> Option<String> {
+    pub fn private_address_hint(&self, own: IpAddr, resolution: &Resolution, port: Port) -> Option<String> {
         let Resolution { address, name, .. } = resolution;
         let is_ignored = !self.accepts(resolution) && self.name_rules(self.workload(own)?)?.has(name);
-        is_ignored.then(|| {
-            format!(
-                "a rule names {name}, but names don't open private or local addresses: allow {address} too"
-            )
-        })
+        let advice = if is_metadata(*address) {
+            "where clouds hand out the host's credentials".to_owned()
+        } else {
+            format!("which needs a rule of its own for {port}")
+        };
+        is_ignored.then(|| format!("{name} is allowed, but names don't open private addresses: it resolves to {address}, {advice}"))
     }
 
     /// As [`Self::add_resolution`], for a lookup that the container would make before it connects.
@@ -176,6 +177,17 @@ impl World {
                 .or_default()
                 .push(resolution.name);
         }
+    }
+}
+
+/// Returns whether a cloud may have its metadata service at an address.
+#[must_use]
+pub fn is_metadata(address: IpAddr) -> bool {
+    const ALIBABA: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
+    const AMAZON_PREFIX: [u16; 2] = [0xfd00, 0xec2];
+    match address {
+        IpAddr::V4(ip) => ip.is_link_local() || [AZURE_PLATFORM, ALIBABA].contains(&ip),
+        IpAddr::V6(ip) => ip.segments().starts_with(&AMAZON_PREFIX),
     }
 }
 

@@ -16,7 +16,7 @@ use weave_common::policy::{ICMP, ICMPV6, Verdict};
 use weave_types::network::Networks;
 
 use crate::Direction;
-use crate::document::{Action, Document, DocumentId, Tier};
+use crate::document::{Action, Document, DocumentId, DocumentKind, Tier};
 use crate::rules::{Decision, PlacedRule, RuleSet};
 use crate::workload::{Port, Workload};
 use crate::world::{Remote, World};
@@ -187,13 +187,17 @@ pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -
         .map(|holder| ((holder.instance, &holder.workload.name), &holder.workload))
         .collect();
     let mut rows = Vec::new();
-    for document in &world.documents {
+    // One row stands for the labels of all sandboxes.
+    for document in world.documents.iter().chain(world.sandboxes.values().next()) {
         let Some((source, denied)) = facts(document) else {
             continue;
         };
         let selected = containers
             .values()
-            .filter(|workload| world.is_subject(document, workload))
+            .filter(|workload| match document.id.kind {
+                DocumentKind::Label => workload.egress.is_some(),
+                _ => world.is_subject(document, workload),
+            })
             .count();
         let effect = PolicyEffect {
             is_audit: document.is_audit,
@@ -227,13 +231,19 @@ pub fn show(world: &World, container: &str) -> Result<ContainerRules, PolicyErro
         set.rules.iter().map(describe_rule).collect()
     };
     let ports = workload.ports.iter().map(|(name, port)| format!("{name}={port}"));
+    let mut labels = workload.labels.clone();
+    let mut ignored_labels = workload.inherited.labels.clone();
+    if let Some(value) = &workload.egress {
+        labels.insert(sandbox::LABEL.to_owned(), value.clone());
+        ignored_labels.remove(sandbox::LABEL);
+    }
     Ok(ContainerRules {
         name: workload.name.clone(),
         namespace: workload.namespace.clone(),
         addresses: all.map(|(address, _)| *address).collect(),
-        labels: workload.labels.clone(),
+        labels,
         ports: ports.collect(),
-        ignored_labels: workload.inherited.labels.clone(),
+        ignored_labels,
         other_namespaces: workload.inherited.namespaces.iter().cloned().collect(),
         ingress: rules(Direction::Ingress),
         egress: rules(Direction::Egress),

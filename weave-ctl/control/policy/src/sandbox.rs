@@ -11,15 +11,21 @@ use weave_common::policy::{ICMP, ICMPV6};
 use crate::PolicyError;
 use crate::block::Block;
 use crate::document::{Action, Document, DocumentKind, Peer, Ports, Rule, Tier};
-use crate::workload::Port;
+use crate::workload::{Port, Workload};
 
 /// Key of the label.
 pub const LABEL: &str = "weave.egress";
 /// Maximum length of its value, in bytes.
 pub const MAX_LENGTH: usize = 8192;
-/// Reason for the refusal of a query, for people.
-pub const UNLISTED_NAME: &str =
-    "blocked by the label weave.egress: the name is not listed, so it does not resolve";
+
+/// Returns the reason why a sandbox can't look up a name, for people.
+#[must_use]
+pub fn refusal(sandbox: Option<&Workload>) -> String {
+    match sandbox.and_then(|sandbox| sandbox.egress.as_deref()).map(check) {
+        Some(Err(why)) => format!("blocked by Label {LABEL}, which is malformed: {why}"),
+        _ => format!("blocked by Label {LABEL}: the name is not listed, so it does not resolve"),
+    }
+}
 
 /// Checks a value of the label.
 ///

@@ -212,6 +212,32 @@ impl World {
         }
     }
 
+    /// Adds the port of a container that has ended, to explain its last flows. A later holder keeps its addresses.
+    pub fn add_ended(&mut self, ifindex: u32, port: &LocalPort) {
+        if let Some(workload) = &port.workload {
+            for address in &port.addresses {
+                self.secondary.entry(*address).or_insert_with(|| Holder {
+                    workload: Arc::clone(workload),
+                    instance: 0,
+                });
+            }
+            self.sandboxes.extend(
+                workload
+                    .egress
+                    .iter()
+                    .map(|value| (value.clone(), Arc::new(sandbox::document(value)))),
+            );
+        }
+        // The kernel reuses the IDs of namespaces.
+        self.ports.insert(
+            ifindex,
+            LocalPort {
+                netns_id: None,
+                ..port.clone()
+            },
+        );
+    }
+
     /// Sets the unfiltered interfaces of the container with these addresses. Other hosts may send any text as their names.
     pub fn set_unfiltered(&mut self, addresses: &[IpAddr], names: &[String]) {
         let printable = Vec::from_iter(

@@ -58,8 +58,7 @@ impl Reporter {
         let mut report = self.host.complete(self.node.report(detail).await?).await?;
         report.services = self.services.status();
         self.docker.fill(&mut report);
-        // Docker reports no event for `weave attach`.
-        report.notices.retain(|notice| !matches!(notice, Notice::LabelIgnored(name) if !self.endpoints.addresses_of(name).is_empty()));
+
         report
             .notices
             .extend(self.inventory.lost().into_iter().map(Notice::Lost));

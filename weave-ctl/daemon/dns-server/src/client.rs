@@ -28,18 +28,27 @@ pub async fn lookup(server: SocketAddr, name: &Hostname) -> io::Result<Vec<IpAdd
     }
 }
 
-/// As [`lookup`], with the servers in the text of a `resolv.conf`, each of which has `limit` to answer.
+/// Returns the servers that resolvers take from the text of a `resolv.conf`.
+#[must_use]
+pub fn servers_in(resolv_conf: &str) -> Vec<SocketAddr> {
+    /// `MAXNS` of resolv.conf(5).
+    const MAX_SERVERS: usize = 3;
+    let mut servers = crate::resolv::parse(resolv_conf, crate::server::PORT, |_| false);
+    servers.truncate(MAX_SERVERS);
+    servers
+}
+
+/// As [`lookup`], with several servers, each of which has `limit` to answer.
 ///
 /// # Errors
 /// Those of the last server, with its address.
-pub async fn lookup_with(resolv_conf: &str, name: &Hostname, limit: Duration) -> io::Result<Vec<IpAddr>> {
-    /// `MAXNS` of resolv.conf(5).
-    const MAX_SERVERS: usize = 3;
+pub async fn lookup_with(
+    servers: &[SocketAddr],
+    name: &Hostname,
+    limit: Duration,
+) -> io::Result<Vec<IpAddr>> {
     let mut failure = "it has no DNS server".to_owned();
-    for server in crate::resolv::parse(resolv_conf, crate::server::PORT, |_| false)
-        .into_iter()
-        .take(MAX_SERVERS)
-    {
+    for &server in servers {
         failure = match timeout(limit, lookup(server, name)).await {
             Ok(Ok(addresses)) => return Ok(addresses),
             Ok(Err(error)) => format!("its DNS server {} fails: {error}", server.ip()),

@@ -14,7 +14,7 @@ use weave_policy::domains::{NameRules, Resolution, RestrictedClients};
 use weave_types::hostname::strip_domain;
 
 use crate::answer::{Verdict, put_error, put_servfail};
-use crate::lookups::Lookups;
+use crate::lookups::{Fate, Lookups};
 use crate::wire::{self, Query, Response, rcode};
 
 /// Time for which an answer waits for the kernel.
@@ -153,7 +153,7 @@ impl Egress {
             .unwrap_or(&name);
         // Resolvers make these queries by themselves.
         if !is_listed(meant) && strip_domain(meant, "arpa").is_none() {
-            self.lookups.refuse(client.address, meant);
+            self.lookups.report(client.address, meant, Fate::Refused);
         }
         let mut response = Vec::new();
         put_error(message, rcode::NXDOMAIN, &mut response);
@@ -200,15 +200,19 @@ impl Egress {
         if let Some(client) = client
             && let Some((name, answer)) = read(request, response)
         {
+            if answer.has_services {
+                self.lookups.report(client, &name, Fate::Referred);
+            }
             self.lookups
                 .add(client, resolutions(&name, &answer, Verdict::Forward));
         }
     }
 }
 
-/// Returns the name of a query, and its response if that has addresses.
+/// Returns the name of a query, and its response if that has addresses or services.
 fn read(request: &[u8], response: &[u8]) -> Option<(String, Response)> {
-    let answer = Response::read(response).filter(|answer| !answer.addresses.is_empty())?;
+    let answer =
+        Response::read(response).filter(|answer| !answer.addresses.is_empty() || answer.has_services)?;
     Some((wire::text(Query::read(request).ok()?.question?.name), answer))
 }
 

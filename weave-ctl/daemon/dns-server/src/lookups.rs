@@ -12,14 +12,14 @@ use crate::upstream::lock;
 
 /// Maximum number of clients.
 const MAX_CLIENTS: usize = 512;
-/// Maximum number of addresses, and of refused names, of one client.
+/// Maximum number of addresses, and of unreported names, of one client.
 const MAX_ENTRIES: usize = 512;
 
 /// Recent lookups, by an address of the client.
 #[derive(Default)]
 pub struct Lookups {
     state: Mutex<State>,
-    has_refused: Notify,
+    has_news: Notify,
 }
 
 #[derive(Default)]
@@ -34,20 +34,30 @@ struct Client {
     /// Number of the latest lookup that has given each result.
     resolved: HashMap<Resolution, u64>,
     /// Number of queries for each name that is not reported yet.
-    refused: BTreeMap<String, u64>,
+    unreported: BTreeMap<(String, Fate), u64>,
     /// Number of the client's latest lookup.
     serial: u64,
 }
 
-/// Queries of a sandbox for a name that its label does not list.
+/// Reason why a query leads to no connection with its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fate {
+    /// The client's label does not list the name.
+    Refused,
+    /// SRV records have referred the client to other names.
+    Referred,
+}
+
+/// Queries for one name that no connection shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
-    /// An address of the sandbox.
+pub struct Queries {
+    pub fate: Fate,
+    /// An address of the container.
     pub client: IpAddr,
     /// Printable name in lower case, without a final dot or a search domain.
     pub name: String,
     /// Number of queries.
-    pub queries: u64,
+    pub count: u64,
 }
 
 impl State {
@@ -80,13 +90,14 @@ impl Lookups {
         }
     }
 
-    pub(crate) fn refuse(&self, client: IpAddr, name: &str) {
+    pub(crate) fn report(&self, client: IpAddr, name: &str, fate: Fate) {
         let mut state = lock(&self.state);
-        let refused = &mut state.client(client).refused;
-        if refused.len() < MAX_ENTRIES || refused.contains_key(name) {
-            *refused.entry(name.to_owned()).or_default() += 1;
+        let unreported = &mut state.client(client).unreported;
+        let key = (name.to_owned(), fate);
+        if unreported.len() < MAX_ENTRIES || unreported.contains_key(&key) {
+            *unreported.entry(key).or_default() += 1;
         }
-        self.has_refused.notify_one();
+        self.has_news.notify_one();
     }
 
     /// Returns what the client with this address has resolved, the latest last. A container may ask from any of its addresses.
@@ -136,21 +147,22 @@ impl Lookups {
         lock(&self.state).clients.remove(&client);
     }
 
-    /// Waits until [`Self::take_refused`] may have something.
-    pub async fn wait_for_refusal(&self) {
-        self.has_refused.notified().await;
+    /// Waits until [`Self::take_queries`] may have something.
+    pub async fn wait_for_queries(&self) {
+        self.has_news.notified().await;
     }
 
-    /// Returns the queries that were refused since the last call.
+    /// Returns the queries since the last call that no connection shows.
     #[must_use]
-    pub fn take_refused(&self) -> Vec<Refused> {
+    pub fn take_queries(&self) -> Vec<Queries> {
         let mut all = Vec::new();
         for (&client, entry) in &mut lock(&self.state).clients {
-            let refused = std::mem::take(&mut entry.refused).into_iter();
-            all.extend(refused.map(|(name, queries)| Refused {
+            let unreported = std::mem::take(&mut entry.unreported).into_iter();
+            all.extend(unreported.map(|((name, fate), count)| Queries {
+                fate,
                 client,
                 name,
-                queries,
+                count,
             }));
         }
         all

@@ -361,6 +361,19 @@ impl Handle {
         self.0.egress.opener.get_or_init(|| opener);
     }
 
+    /// Returns whether this host would ask a server on behalf of the container at `client`, if that had egress rules. Until
+    /// then, Docker's DNS server may ask it from inside the container.
+    #[must_use]
+    pub fn would_forward(&self, client: IpAddr, server: SocketAddr) -> bool {
+        self.0.upstream.servers().contains(&server)
+            && self
+                .0
+                .zone
+                .read()
+                .containers
+                .uses_hosts_servers(Asker::Address(client))
+    }
+
     /// Returns the recent lookups of containers.
     #[must_use]
     pub fn lookups(&self) -> &Lookups {

@@ -19,6 +19,8 @@ pub(crate) const A: u16 = 1;
 pub(crate) const SOA: u16 = 6;
 /// Record type AAAA.
 pub(crate) const AAAA: u16 = 28;
+/// Record type SRV.
+const SRV: u16 = 33;
 /// Record type PTR.
 pub(crate) const PTR: u16 = 12;
 /// Record type OPT (EDNS), which extends the header.
@@ -259,6 +261,8 @@ pub(crate) struct Response {
     pub(crate) flags: u16,
     /// Addresses in the answer section, at the end of any chain of CNAME records.
     pub(crate) addresses: Vec<IpAddr>,
+    /// Whether the answer section has SRV records.
+    pub(crate) has_services: bool,
     /// Longest TTL of the addresses, in seconds.
     pub(crate) ttl: u32,
 }
@@ -275,9 +279,11 @@ impl Response {
         let mut response = Self {
             flags: header.flags,
             addresses: Vec::new(),
+            has_services: false,
             ttl: 0,
         };
         for record in (0..answers).map_while(|_| reader.record()) {
+            response.has_services |= record.kind == SRV;
             let address = match record.kind {
                 A => <[u8; 4]>::try_from(record.data).ok().map(IpAddr::from),
                 AAAA => <[u8; 16]>::try_from(record.data).ok().map(IpAddr::from),

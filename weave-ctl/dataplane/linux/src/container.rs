@@ -25,30 +25,35 @@ pub struct Container {
 }
 
 impl Container {
-    /// Returns the text of the container's `/etc/resolv.conf`, or of the file that `ip netns exec` would mount there.
+    /// Returns the text of a file in the container's `/etc`, or of the one that `ip netns exec` would mount there.
     ///
     /// # Errors
     /// If that is not a regular file.
-    pub fn resolv_conf(&self) -> std::io::Result<String> {
+    pub fn read_etc(&self, file: &str) -> std::io::Result<String> {
         use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
         use std::fs::{File, read_to_string};
         use std::io::{ErrorKind, Read as _};
         use std::os::fd::AsRawFd as _;
-        const PATH: &str = "/etc/resolv.conf";
+
         const MAX_BYTES: u64 = 64 * 1024;
 
+        let path = format!("/etc/{file}");
         let name = namespaces::name_of(self.ns.id());
-        if let Some(Ok(text)) = name.map(|name| read_to_string(format!("/etc/netns/{name}/resolv.conf"))) {
+        if let Some(Ok(text)) = name.map(|name| read_to_string(format!("/etc/netns/{name}/{file}"))) {
             return Ok(text);
         }
         let Some(pid) = self.pid else {
-            return read_to_string(PATH);
+            return read_to_string(path);
         };
         // The container may have put a link to a file of the host there, or a device.
         let how = OpenHow::new()
             .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-        let place = File::from(openat2(File::open(format!("/proc/{pid}/root"))?, PATH, how)?);
+        let place = File::from(openat2(
+            File::open(format!("/proc/{pid}/root"))?,
+            path.as_str(),
+            how,
+        )?);
         if !place.metadata()?.is_file() {
             return Err(ErrorKind::InvalidInput.into());
         }

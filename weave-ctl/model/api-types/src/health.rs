@@ -161,7 +161,7 @@ pub enum Notice {
     Lost(String),
     /// A running Docker container cannot be attached.
     NotAttached(String),
-    /// The container with this name has the label `weave.egress`, but is not attached.
+    /// The container with this name has the label `weave.egress`, but does not start on weave.
     LabelIgnored(String),
     /// Docker's network `weave` is missing, or not as the options say.
     DockerNetwork(String),

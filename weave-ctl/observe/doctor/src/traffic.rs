@@ -116,8 +116,8 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::NotAttached(text) => Finding::problem(Code::ContainerNotAttached, text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),
-        Notice::LabelIgnored(name) => Finding::problem(Code::ContainerNotAttached, format!("the label weave.egress of {name} has no effect"))
-            .why("weave restricts only attached containers, so this one can connect to anything")
+        Notice::LabelIgnored(name) => Finding::problem(Code::ContainerNotAttached, format!("the label weave.egress of {name} has no effect when the container starts"))
+            .why("weave restricts only attached containers, so after each start this one can connect to anything until it is attached")
             .run("create it again with --net=weave"),
         Notice::PeerDropped(text) => Finding::warning(Code::PeerDropped, text)
             .why("only other hosts may use weave's ports, and that interface seems to lead to containers or virtual machines")

@@ -72,6 +72,7 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
         published: world
             .published
             .iter()
+            .filter(|(port, _)| !port.frontend.ip().is_loopback())
             .map(|(port, server)| (*server, port.target.number).into())
             .collect(),
         findings: findings.and_then(serde_json::from_value).unwrap_or_default(),

@@ -461,7 +461,7 @@ async fn in_window<T>(window: &Semaphore, work: impl Future<Output = T>) -> T {
 }
 
 /// Returns the containers and rules that network policy knows.
-pub(crate) async fn world(node: &NodeHandle) -> Result<World, RequestError> {
+async fn world(node: &NodeHandle) -> Result<World, RequestError> {
     Ok(node.policy_view().await?.world)
 }
 

@@ -164,7 +164,7 @@ pub struct Host {
     /// Servers to which `weave service` leads clients whom the aggregates do not show.
     #[schema(value_type = Vec<String>)]
     pub exported: Vec<SocketAddr>,
-    /// Ports of its containers that Docker publishes, with the containers' weave addresses.
+    /// Ports of its containers that Docker publishes to others than this host, with the containers' weave addresses.
     #[schema(value_type = Vec<String>)]
     pub published: Vec<SocketAddr>,
     /// Reasons why `aggregates` are missing or incomplete.

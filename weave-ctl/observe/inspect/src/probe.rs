@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use socket2::{Domain, Protocol, Socket, Type};
 use weave_common::policy::{TCP, UDP};
+use weave_dns_server::client;
+use weave_linux::container::Container;
 use weave_linux::{Netlink, namespaces, underlay};
 use weave_policy::world::World;
 
@@ -24,6 +26,50 @@ const ECHOES: u8 = 5;
 /// Maximum number of listening sockets in an answer.
 const MAX_LISTENERS: usize = 256;
 
+/// Settings by which a container looks names up.
+pub(crate) struct Resolver {
+    /// Text of its `/etc/hosts`.
+    hosts: String,
+    pub(crate) servers: Vec<SocketAddr>,
+}
+
+impl Resolver {
+    /// Reads the files of a container, or else of this host. A missing file has no entries.
+    pub(crate) async fn of(container: Option<Container>) -> anyhow::Result<Self> {
+        let read = move |file| match &container {
+            Some(container) => container.read_etc(file),
+            None => std::fs::read_to_string(format!("/etc/{file}")),
+        };
+        let read_both = move || ["hosts", "resolv.conf"].map(read).map(Result::unwrap_or_default);
+        let [hosts, resolv_conf] = tokio::task::spawn_blocking(read_both).await?;
+        Ok(Self {
+            hosts,
+            servers: client::servers_in(&resolv_conf),
+        })
+    }
+
+    /// Returns the address of a name in `/etc/hosts`.
+    pub(crate) fn fixed_address(&self, name: &str) -> Option<IpAddr> {
+        self.hosts.lines().find_map(|line| {
+            let mut words = line.split('#').next()?.split_whitespace();
+            let address = words.next()?.parse().ok()?;
+            words
+                .any(|word| word.eq_ignore_ascii_case(name))
+                .then_some(address)
+        })
+    }
+}
+
+/// Opens the container of this host that has an address.
+pub(crate) async fn container_at(nl: &Netlink, world: &World, address: IpAddr) -> anyhow::Result<Container> {
+    let nsid = world
+        .port_of(address)
+        .and_then(|ifindex| world.ports.get(&ifindex)?.netns_id);
+    let nsid = nsid.with_context(|| format!("no container of this host has the address {address}"))?;
+    let found = namespaces::by_nsid(nl).await.open(Some(nsid)).await;
+    found.context("cannot find the container's network namespace")
+}
+
 pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker) -> anyhow::Result<Outcome> {
     let Probe { address, test } = probe;
     let ifindex = world.port_of(address);
@@ -35,10 +81,7 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker)
         );
         None
     } else {
-        let nsid = ifindex.and_then(|ifindex| world.ports.get(&ifindex)?.netns_id);
-        let nsid = nsid.with_context(|| format!("no container of this host has the address {address}"))?;
-        let found = namespaces::by_nsid(nl).await.open(Some(nsid)).await;
-        Some(found.context("cannot find the container's network namespace")?)
+        Some(container_at(nl, world, address).await?)
     };
     let ns = container
         .as_ref()
@@ -74,18 +117,12 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker)
         }
         Test::OpenPath(_) | Test::Check(_) => anyhow::bail!("this test does not run in a container"),
         Test::Resolve(name) => {
+            let resolver = Resolver::of(container).await?;
+            if let Some(address) = resolver.fixed_address(&name) {
+                return Ok(Outcome::Resolved(vec![address]));
+            }
             let name = name.parse()?;
-            let read = move || {
-                container.map_or_else(
-                    || std::fs::read_to_string("/etc/resolv.conf"),
-                    |one| one.resolv_conf(),
-                )
-            };
-            let settings = tokio::task::spawn_blocking(read)
-                .await?
-                .context("cannot read its /etc/resolv.conf")?;
-            let lookup =
-                move || async move { weave_dns_server::client::lookup_with(&settings, &name, LOOKUP).await };
+            let lookup = move || async move { client::lookup_with(&resolver.servers, &name, LOOKUP).await };
             ns.run_future(lookup).await?.map(Outcome::Resolved)
         }
         Test::SendLarge(to) => ns.run(move || echo(to, Size::PathMtu)).await?,

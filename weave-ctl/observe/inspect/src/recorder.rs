@@ -2,6 +2,7 @@
 
 mod naming;
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,7 +15,9 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use weave_common::aggregates::{AggregateCounts, AggregateKey};
 use weave_common::host_ip;
-use weave_dns_server::lookups::Lookups;
+use weave_dns_server::lookups::{Lookups, Queries};
+use weave_dns_server::server::PORT;
+use weave_node::policy::PolicyView;
 use weave_overlay::aggregates::Aggregates;
 use weave_policy::domains::Resolution;
 use weave_policy::explain::Forwarded;
@@ -49,6 +52,8 @@ struct Counted {
     is_probe: bool,
     /// Whether the remote end is the target of a `weave service`, which the port has not judged.
     is_forwarded: bool,
+    /// Whether it consists of DNS queries that this host would send if the container had egress rules.
+    is_forwarded_query: bool,
     /// Lookups that have led the container to the remote end.
     names: Vec<Resolution>,
     at: Instant,
@@ -61,6 +66,7 @@ impl Counted {
             counts,
             is_probe: false,
             is_forwarded: false,
+            is_forwarded_query: false,
             names: Vec::new(),
             at: Instant::now(),
         }
@@ -122,10 +128,10 @@ impl<'a> Recorder<'a> {
             let woken = async {
                 sleep((100 * cost).clamp(PAUSE, INTERVAL)).await;
                 if self.unnamed.is_empty() {
-                    let refusal = OptionFuture::from(self.lookups().map(Lookups::wait_for_refusal));
+                    let queries = OptionFuture::from(self.lookups().map(Lookups::wait_for_queries));
                     tokio::select! {
                         ready = news.readable() => ready?.clear_ready(),
-                        Some(()) = refusal => {}
+                        Some(()) = queries => {}
                     }
                 }
                 std::io::Result::Ok(())
@@ -172,7 +178,7 @@ impl<'a> Recorder<'a> {
         let is_watched = Instant::now() < watched_until;
         let latest_lookup = self.lookups().map_or(0, Lookups::serial);
         let reading = block_in_place(|| aggregates.read(is_watched))?;
-        let refused = self.lookups().map(Lookups::take_refused).unwrap_or_default();
+        let queries = self.lookups().map(Lookups::take_queries).unwrap_or_default();
         let at = Instant::now();
         let now = (at - self.started).as_secs();
         let mut all = std::mem::take(&mut self.unnamed);
@@ -183,10 +189,17 @@ impl<'a> Recorder<'a> {
             all.extend(forwarded.iter().filter_map(|service| behind(service, &counted)));
             all.push(counted);
         }
-        if all.is_empty() && reading.lost.is_empty() && refused.is_empty() {
+        if all.is_empty() && reading.lost.is_empty() && queries.is_empty() {
             return Ok(());
         }
-        let mut world = crate::inspector::world(&self.daemon.node).await?;
+        let mut world = with_ended(*self.daemon.node.policy_view().await?, &all, &queries);
+        // The lookups have only outside names.
+        if all
+            .iter()
+            .any(|one| one.is_at_client() && one.is_denied() && world.workload(one.remote()).is_some())
+        {
+            self.daemon.host.policy().add_resolutions(&mut world).await;
+        }
         let earlier = match self.earlier.take() {
             Some((then, earlier)) if at < then + 2 * INTERVAL => earlier,
             _ => World::default(),
@@ -197,8 +210,8 @@ impl<'a> Recorder<'a> {
             worlds: [&world, &earlier],
             host: &self.name,
         };
-        for refused in &refused {
-            self.history.add(now, naming.refusal(refused), 0);
+        for queries in &queries {
+            self.history.add(now, naming.queries(queries), 0);
         }
         let range = self.daemon.host.config().range.map(|range| range.range());
         block_in_place(|| {
@@ -244,7 +257,7 @@ impl<'a> Recorder<'a> {
 
     /// Adds the lookups that have led to outside servers to the counts, and to the snapshot that explains their verdicts.
     fn add_lookups(&self, all: &mut [Counted], world: &mut World, earlier: &World) {
-        let Some(lookups) = self.lookups() else { return };
+        let Some(dns) = &self.daemon.dns else { return };
         for counted in all.iter_mut().filter(|counted| counted.is_at_client()) {
             if world.workload(counted.remote()).is_some() {
                 continue;
@@ -255,8 +268,19 @@ impl<'a> Recorder<'a> {
             let mut own = Vec::from_iter(ports.flat_map(|(_, port)| port.addresses.clone()));
             own.sort_unstable();
             own.dedup();
+            let server = (counted.remote(), counted.key.port).into();
+            let has_rules = |own: &IpAddr| {
+                world
+                    .workload(*own)
+                    .and_then(|workload| world.name_rules(workload))
+                    .is_some()
+            };
+            counted.is_forwarded_query = counted.key.port == PORT
+                && own
+                    .iter()
+                    .all(|own| dns.would_forward(*own, server) && !has_rules(own));
             if counted.names.is_empty() {
-                counted.names = lookups.names_of(&own, counted.remote(), self.lookups_read);
+                counted.names = dns.lookups().names_of(&own, counted.remote(), self.lookups_read);
             }
             for resolution in &counted.names {
                 for address in &own {
@@ -265,6 +289,28 @@ impl<'a> Recorder<'a> {
             }
         }
     }
+}
+
+/// Returns the snapshot of a view, with those ended containers that have left counts or queries.
+fn with_ended(
+    PolicyView { mut world, ended, .. }: PolicyView,
+    all: &[Counted],
+    queries: &[Queries],
+) -> World {
+    let mut ports = BTreeSet::from_iter(all.iter().map(|counted| counted.key.ifindex));
+    let primaries = Vec::from_iter(
+        ports
+            .iter()
+            .filter_map(|ifindex| ended.get(ifindex)?.secondary.as_ref()?.primary),
+    );
+    ports.extend(primaries);
+    let clients = BTreeSet::from_iter(queries.iter().map(|queries| queries.client));
+    for (ifindex, port) in ended.iter().rev() {
+        if ports.contains(ifindex) || port.addresses.iter().any(|own| clients.contains(own)) {
+            world.add_ended(*ifindex, port);
+        }
+    }
+    world
 }
 
 /// Returns the same counts for the target of a service, if they are those of its client. Both steps need a rule.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::json;
 use weave_common::policy::TCP;
-use weave_policy::domains::Resolution;
+use weave_policy::domains::{Resolution, is_metadata};
 use weave_policy::workload::{Labels, Port, Workload, has_ports, protocol_name};
 use weave_policy::world::{Holder, World};
 use weave_policy::{PolicyError, yaml};
@@ -141,6 +141,10 @@ fn write(
             };
             let warning = match other.kind {
                 Kind::Host if direction == 1 && other.address.is_none() => None,
+                Kind::Domain if other.is_service_record() => None,
+                Kind::Outside if direction == 1 && other.address.is_none() => Some(format!(
+                    "the DNS server {other} gets no rule, because WeaveDNS asks it for containers with egress rules"
+                )),
                 _ if aggregate.is_only_probed() => {
                     Some(format!("{what} is not allowed: only 'weave ping' has used it"))
                 }
@@ -194,6 +198,9 @@ fn write(
                         Kind::Container => {
                             Some(format!("{other} has no labels, so it is allowed by its address"))
                         }
+                        _ if other.address.is_some_and(is_metadata) => Some(format!(
+                            "{what} is allowed, although clouds hand out the host's credentials there"
+                        )),
                         Kind::Domain => Some(format!(
                             "{other} has a private address, so it is allowed by that and not by its name"
                         )),

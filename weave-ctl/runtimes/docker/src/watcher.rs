@@ -272,8 +272,15 @@ impl Watcher {
             }
         };
         for id in &ended {
-            self.set_client(id, None);
+            self.on_end(id).await;
         }
+    }
+
+    /// Forgets what belongs to one run of a container.
+    async fn on_end(&self, id: &str) {
+        self.set_client(id, None);
+        crate::notices::set(&sandbox_key(id), None);
+        self.container_dns.leave(&sandbox_key(id)).await;
     }
 
     fn set_client(&self, id: &str, client: Option<containers::Container>) {
@@ -378,7 +385,7 @@ impl Watcher {
         let found = self.find(id).await.map_err(Error::from)?;
         let gateway_port = format!("gwbridge:{id}");
         crate::notices::set(&gateway_port, None);
-        let label = format!("label:{id}");
+        let label = sandbox_key(id);
         crate::notices::set(&label, None);
         match &found {
             Some(found) if found.running => self.known.update(found).await,
@@ -395,7 +402,7 @@ impl Watcher {
             control.tell(life).await.map_err(Error::from)?;
         }
         let Some(found) = found.filter(|found| found.running) else {
-            self.set_client(id, None);
+            self.on_end(id).await;
             return Ok(());
         };
         let ports = Vec::from_iter(found.endpoints.iter().map(|one| plugin_pair::port(&one.id)));
@@ -404,10 +411,9 @@ impl Watcher {
         let ours = Vec::from_iter(ours.into_iter().map(|record| record.port));
         let is_ours = |one: &NetworkEndpoint| ours.contains(&plugin_pair::port(&one.id));
         self.set_client(id, Some(found.as_client(is_ours)));
-        if ours.is_empty()
-            && found.network_mode != "none"
-            && found.labels.contains_key(weave_policy::sandbox::LABEL)
-        {
+        let is_sandbox_without_plugin =
+            ours.is_empty() && found.labels.contains_key(weave_policy::sandbox::LABEL);
+        if is_sandbox_without_plugin && found.network_mode != "none" && !found.waits_for_weave() {
             crate::notices::set(
                 &label,
                 Some(weave_api_types::Notice::LabelIgnored(found.name.clone())),
@@ -428,6 +434,14 @@ impl Watcher {
         let requested = requested.unwrap_or_default();
         *waiting = if requested.is_some() { found.pid } else { None };
         let mut result = self.update_own(turn, &found, &opened, requested).await;
+        // Any network of Docker would point the sandbox at Docker's DNS server, which it must not reach.
+        if is_sandbox_without_plugin && self.endpoints.lock(id).await.record().is_some() {
+            self.container_dns
+                .leave_except(&label, Some(opened.ns.id()))
+                .await;
+            self.container_dns
+                .serve(&label, opened.ns.clone(), Asker::container(&client_key(id)));
+        }
         for (endpoint, port) in found.endpoints.iter().zip(&ports) {
             let slot = self.endpoints.lock(port).await;
             if slot.record().is_some() {
@@ -580,6 +594,11 @@ impl Watcher {
 /// Returns the key of a container among the clients of WeaveDNS. The ID alone is that of one of its interfaces.
 fn client_key(id: &str) -> String {
     format!("docker:{id}")
+}
+
+/// Returns the key of the notice and of the DNS server for a sandbox that does not use the plugin.
+fn sandbox_key(id: &str) -> String {
+    format!("sandbox:{id}")
 }
 
 /// Returns the names of a container on one network in the local domain: its name, its host name and its aliases.

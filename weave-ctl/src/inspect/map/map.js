@@ -35,13 +35,14 @@ const shownContainers = () => data.containers.filter(one => !$('network').value 
 
 function services() {
   const nodes = new Map(), edges = new Map();
-  // A crawler's domains would bury the services.
-  const hasFewDomains = new Set(data.flows.filter(flow => flow.to.kind === 'domain').map(flow => flow.to.name)).size <= 12;
+  // Only the busiest domains get a box each: those of a crawler would bury the services.
+  const toDomains = data.flows.filter(flow => flow.to.kind === 'domain').sort((a, b) => a.denied - b.denied || b.connections - a.connections);
+  const busiest = [...new Set(toDomains.map(flow => flow.to.name))].slice(0, 8);
   const node = end => {
     const isContainer = end.kind === 'container';
-    const name = { container: end.service, host: 'hosts', domain: hasFewDomains ? end.name : 'domains' }[end.kind] ?? 'addresses';
+    const name = { container: end.service, host: 'hosts', domain: busiest.includes(end.name) ? end.name : 'other domains' }[end.kind] ?? 'addresses';
     const group = isContainer ? end.namespace || 'without labels' : 'outside ', id = JSON.stringify([group, name]);
-    if (!nodes.has(id)) nodes.set(id, { id, group, name, title: isContainer ? `${group}/${name}` : `outside ${name}`, members: [], others: new Set() });
+    if (!nodes.has(id)) nodes.set(id, { id, group, name, title: isContainer ? `${group}/${name}` : end.kind === 'outside' ? 'outside addresses' : name, members: [], others: new Set() });
     if (!isContainer) nodes.get(id).others.add(end.name);
     return nodes.get(id);
   };
@@ -56,6 +57,8 @@ function services() {
   }
   for (const edge of edges.values()) {
     const ports = [...new Set(edge.flows.map(flow => flow.port.replace('/tcp', '')))], bytes = sum(edge.flows, 'bytes_per_second');
+    const targets = [...new Set(edge.flows.map(flow => flow.to.name))];
+    if (edge.to.others.size) edge.title = `${edge.from.title} → ${targets.slice(0, 3).join(', ')}${targets.length > 3 ? ` and ${targets.length - 3} more` : ''}`;
     edge.tone = edge.flows[0].denied ? 'denied' : edge.flows.some(flow => flow.rule) ? 'audit' : bytes ? 'busy' : '';
     edge.label = `${ports.length > 2 ? count(ports.length, 'port') : ports.join(', ')} · ${rate(edge.flows)}`;
     edge.width = edge.tone === 'denied' ? 2.4 : 1.2 + Math.max(0, Math.log10(bytes + 1) - 2.5) * .6;
@@ -74,7 +77,7 @@ function services() {
     const published = [...new Set(one.members.flatMap(member => member.published.map(port => `${port} on ${member.host}`)))];
     one.sub = one.others.has(one.name) ? 'domain' : one.others.size > 1 ? `${one.others.size} of them` : [...one.others][0]
       ?? (one.members.length > 1 ? `${one.members.length} on ${count(hosts.size, 'host')}` : hosts.size ? `on ${[...hosts][0]}` : 'has ended');
-    if (published.length) one.sub += ' · published';
+    if (published.length) one.sub += published.length > 1 ? ' · published' : ` · port ${published[0].match(/(\d+)->/)?.[1]}`;
     one.words = [...one.others, ...published, ...networksOf(one.members), ...one.members.flatMap(member => [member.name, member.host, ...member.addresses])].join(' ');
     one.details = panel => {
       if (published.length) row(panel, '', 'Published', published.slice(0, 50).join(', '));
@@ -301,16 +304,19 @@ function draw() {
     make(element, 'text', { x: group.x + PAD, y: group.y + TITLE + 2 }, cut(group.name, Math.floor(group.w / 11)));
   }
   const taken = [];
-  for (const edge of [...graph.edges.values()].sort((a, b) => a.isProblem - b.isProblem)) {
+  // The first edges get the best places for their labels, and are drawn on top.
+  const urgency = edge => 2 * !!lit?.has(edge) + edge.isProblem;
+  for (const edge of [...graph.edges.values()].sort((a, b) => urgency(b) - urgency(a))) {
     if (edge.isQuiet && graph.edges.size > 3000 && !lit?.has(edge)) continue;
     const [a, b, c, d] = curve(edge), element = clickable(lines, 'edge', edge), path = `M${a.x} ${a.y}C${b.x} ${b.y} ${c.x} ${c.y} ${d.x} ${d.y}`;
+    lines.prepend(element);
     if (!edge.isQuiet || lit?.has(edge)) make(element, 'path', { class: 'hit', d: path });
     make(element, 'path', { class: 'line', d: path, 'stroke-width': edge.width });
     if (!edge.isLink) make(element, 'path', { class: 'tip', d: 'M1 0l-10 5v-10z', transform: `translate(${d.x} ${d.y}) rotate(${Math.atan2(d.y - c.y, d.x - c.x) * 180 / Math.PI})` });
     if (edge.isQuiet && !lit?.has(edge)) continue;
     const half = edge.label.length * 3.05 + 7;
     const isFree = p => taken.every(q => Math.abs(p.x - q.x) > half + q.half || Math.abs(p.y - q.y) > 19) && !touches(p, { x: half, y: 10 });
-    const spot = [.5, .62, .38, .74, .26].map(t => along([a, b, c, d], t)).find(isFree) ?? (edge.isProblem || graph.nodes.size <= 40 ? along([a, b, c, d], .5) : null);
+    const spot = [.5, .56, .44, .62, .38, .68, .32, .74, .26, .82, .18].map(t => along([a, b, c, d], t)).find(isFree) ?? (edge.isLink && urgency(edge) ? along([a, b, c, d], .5) : null);
     if (!spot) continue;
     taken.push({ ...spot, half });
     const label = make(labels, 'g', { class: `label ${classes(edge)}`, transform: `translate(${spot.x} ${spot.y})` });

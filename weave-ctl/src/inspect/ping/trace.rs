@@ -81,6 +81,17 @@ impl Fault {
         let run = run.into_iter().map(|step| step.to_string()).collect();
         Self { cause, what, run }
     }
+
+    fn of_denial(side: &Side) -> Self {
+        let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
+        let advice =
+            "change the policy or the label that blocks it; 'weave policy show CONTAINER' lists all rules";
+        Self::new(
+            Cause::of_denial(side),
+            side.summary(),
+            near_miss.as_deref().into_iter().chain([advice]),
+        )
+    }
 }
 
 impl From<Failure> for Fault {
@@ -300,9 +311,7 @@ impl<'a> Trace<'a> {
     }
 
     fn is_outside_name(&self, text: &str) -> bool {
-        text.contains('.')
-            && text.parse::<Hostname>().is_ok()
-            && matches!(self.view.resolve(text, None), Err(Unresolved::Unknown))
+        text.parse::<Hostname>().is_ok() && matches!(self.view.resolve(text, None), Err(Unresolved::Unknown))
     }
 
     /// Has the client look up a name, which also lets its egress rules for that name take effect.
@@ -329,7 +338,11 @@ impl<'a> Trace<'a> {
         let Pair {
             client, text, port, ..
         } = &pair;
-        let mut targets = self.resolve(client, text).await?;
+        let mut targets = match self.resolve(client, text).await {
+            // A single label is most likely a mistyped container.
+            Err(_) if !text.contains('.') => Vec::new(),
+            found => found?,
+        };
         targets.truncate(1);
         if let Some(first) = targets.first() {
             self.step("name", format!("{text} resolves to {first}"));
@@ -346,8 +359,7 @@ impl<'a> Trace<'a> {
             && let Ok(verdict) = self.check(*own, text, *port).await
             && let Some(side) = verdict.sides.iter().find(|side| side.denied)
         {
-            let run = format!("add {text} to the label, and create the container again");
-            return Err(Fault::new(Cause::of_denial(side), side.summary(), [run]));
+            return Err(Fault::of_denial(side));
         }
         let unknown = self.find(text, None).err();
         Err(unknown.unwrap_or_else(|| names::unknown(text).into()))
@@ -685,12 +697,20 @@ impl<'a> Trace<'a> {
 
     async fn policy(&mut self, pair: &Pair, source: IpAddr, target: IpAddr) -> Result<(), Fault> {
         let server = pair.server.as_ref();
-        let names = server
-            .map(|server| server.lookup_names(&pair.text))
-            .unwrap_or_default();
+        let names = server.map_or_else(
+            || vec![pair.text.clone()],
+            |server| server.lookup_names(&pair.text),
+        );
         let verdict = self.check_by_names(source, target, pair.port, names).await?;
-        if let Some(name) = verdict.looked_up.filter(|_| !verdict.denied) {
-            self.resolve(&pair.client, &name).await?;
+        if let Some(name) = verdict.looked_up.filter(|_| !verdict.denied)
+            && self.resolve(&pair.client, &name).await?.is_empty()
+        {
+            let what = format!("{} cannot look up {name}", pair.client.end);
+            return Err(Fault::new(
+                Cause::EgressDenied,
+                what,
+                ["use a name that its label weave.egress lists"],
+            ));
         }
         if let Some(why) = verdict.separation {
             return Err(Fault::new(Cause::OtherNetwork, why, ["see 'weave network ls'"]));
@@ -698,13 +718,7 @@ impl<'a> Trace<'a> {
         for side in verdict.sides {
             let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
             if side.denied {
-                let cause = Cause::of_denial(&side);
-                let advice = "add a rule; 'weave policy show CONTAINER' lists those in force";
-                return Err(Fault::new(
-                    cause,
-                    side.summary(),
-                    near_miss.as_deref().into_iter().chain([advice]),
-                ));
+                return Err(Fault::of_denial(&side));
             }
             if server.is_some() || side.is_container {
                 self.step("policy", side.summary());

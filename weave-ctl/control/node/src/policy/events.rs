@@ -155,6 +155,8 @@ impl PolicyRequest {
 #[derive(Debug)]
 pub struct PolicyView {
     pub world: World,
+    /// Ports of this host's containers that have ended lately, by interface index.
+    pub ended: BTreeMap<u32, weave_policy::world::LocalPort>,
     /// Hosts of the containers that run elsewhere, by address. Pods are left out.
     pub hosts: BTreeMap<IpAddr, weave_types::name::PeerName>,
     /// Documents from commands and directories, each with `FILE on HOST` or `applied on HOST`.

@@ -132,6 +132,7 @@ impl Policy {
         });
         PolicyView {
             hosts: holders.collect(),
+            ended: self.ended_ports(&world),
             world,
             sources: records
                 .documents()

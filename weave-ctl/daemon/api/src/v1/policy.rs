@@ -11,7 +11,7 @@ use weave_api_types::v1::policy::{
 };
 use weave_node::Detail;
 use weave_node::policy::PolicyView;
-use weave_policy::document::{Document, DocumentId};
+use weave_policy::document::{Document, DocumentId, DocumentKind};
 use weave_policy::{explain, yaml};
 
 use super::host::Host;
@@ -77,7 +77,10 @@ pub(super) async fn list(host: Arc<Host>, _: ListPolicies) -> Result<PolicyList,
         *denied.entry(&rule.document).or_default() += rule.packets;
     }
     let facts = |document: &Document| {
-        let source = view.sources.get(&document.id).cloned();
+        let source = match document.id.kind {
+            DocumentKind::Label => Some("containers".to_owned()),
+            _ => view.sources.get(&document.id).cloned(),
+        };
         let source = source.or_else(|| document.is_policy().then(|| "Kubernetes".to_owned()))?;
         let packets = denied.get(document.id.to_string().as_str());
         Some((source, packets.copied().unwrap_or(0)))

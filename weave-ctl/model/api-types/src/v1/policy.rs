@@ -198,7 +198,7 @@ pub struct CheckConnection {
     /// The same for the destination, or a domain name.
     #[schema(examples("10.32.0.2"))]
     pub to: String,
-    /// Names by which the source may look the destination up in WeaveDNS before it connects. Egress rules may allow it by those.
+    /// Names by which the source may look the destination up in WeaveDNS before it connects, the intended one first. Egress rules may allow it by those.
     #[serde(default)]
     pub names: Vec<String>,
     pub port: ProtocolPort,

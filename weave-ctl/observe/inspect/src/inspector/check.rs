@@ -1,21 +1,26 @@
 //! Verdicts for `weave policy check` (control.md 6.5).
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+
+use futures_util::future::OptionFuture;
 
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict, Side};
-use weave_node::RequestError;
+use weave_linux::underlay;
 use weave_node::policy::PolicyView;
+use weave_node::{Detail, RequestError};
 use weave_policy::domains::{NameRules, Resolution};
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_policy::{PolicyError, explain, sandbox};
 use weave_types::hostname::Hostname;
 
-use super::Inspector;
-use crate::messages::{Outcome, Probe, RunProbe, Test};
+use super::{Inspector, TIMEOUT, defuse};
+use crate::messages::{Outcome, Probe, Request, RunProbe, Test};
+use crate::probe::{self, Resolver};
 
 /// Maximum number of [`CheckConnection::names`] that are looked up.
 const MAX_NAMES: usize = 64;
+const OTHER_DNS: &str = "a rule has this name, but the container does not ask WeaveDNS: start it with --net=weave, or with $(weave dns-args)";
 
 impl Inspector {
     /// Says whether a connection is allowed, and why.
@@ -72,78 +77,209 @@ impl Inspector {
     ) -> Result<ConnectionVerdict, RequestError> {
         let CheckConnection {
             from,
-            mut to,
-            mut names,
+            to,
+            names,
             port,
-        } = request;
-        let sources = explain::addresses(&world, &from).map_err(RequestError::bad)?;
+        } = &request;
+        let port = Port::from(*port);
+        let sources = explain::addresses(&world, from).map_err(RequestError::bad)?;
         let source = *sources
             .first()
             .ok_or_else(|| RequestError::bad(PolicyError::NoContainer(from.clone())))?;
         let rules = name_rules(&world, source);
-        let mut outside = None;
-        let mut resolutions = match explain::addresses(&world, &to) {
-            Ok(targets) => {
-                names.push(to.clone());
-                self.local_resolutions(source, &names, &targets)
-            }
-            Err(unknown @ PolicyError::NoContainer(_))
-                if to.contains('.') && to.parse::<Hostname>().is_ok() =>
-            {
-                let name = to.trim_end_matches('.').to_ascii_lowercase();
-                if !rules.may_resolve(&name) {
-                    return Ok(unlisted(&world, source, name, port.into()));
-                }
+        let name = names
+            .first()
+            .unwrap_or(to)
+            .trim_end_matches('.')
+            .to_ascii_lowercase();
+        let targets = explain::addresses(&world, to);
+        let resolver = OptionFuture::from(
+            (targets.is_err() || rules.has_names()).then(|| self.resolver_of(&world, source)),
+        )
+        .await
+        .flatten();
+        let fixed = resolver.as_ref().and_then(|own| own.fixed_address(&name));
+        let local = Vec::from_iter(
+            self.0
+                .dns
+                .iter()
+                .flat_map(|dns| dns.resolve_locally(source, &name)),
+        );
+        let is_listed = rules.may_resolve(&name) || local.iter().any(|one| rules.may_resolve(&one.name));
+        // Any other single label is a mistyped container.
+        let may_resolve =
+            to.contains('.') && to.parse::<Hostname>().is_ok() || fixed.is_some() || !local.is_empty();
+        let is_domain = matches!(targets, Err(PolicyError::NoContainer(_))) && may_resolve;
+        let (target, mut resolutions) = match targets {
+            Ok(targets) => (
+                to.clone(),
+                self.local_resolutions(source, names.iter().chain([to]), &targets),
+            ),
+            Err(error) if !is_domain => return Err(RequestError::bad(error)),
+            Err(_) if let Some(address) = fixed => (address.to_string(), Vec::new()),
+            Err(_) if !is_listed => return Ok(unlisted(&world, source, name, port)),
+            Err(_) if let Some(first) = local.first() => (first.address.to_string(), local.clone()),
+            Err(unknown) => {
                 let found = self.resolve(source, &name).await;
                 let resolution = found.ok_or_else(|| {
                     RequestError::bad(format!("{unknown}; DNS has no address for it either"))
                 })?;
-                to = resolution.address.to_string();
-                outside = Some(resolution.clone());
-                vec![resolution]
+                (resolution.address.to_string(), vec![resolution])
             }
-            Err(error) => return Err(RequestError::bad(error)),
         };
-        resolutions.retain(|resolution| self.0.dns.is_some() && rules.has(&resolution.name));
+
+        resolutions.retain(|resolution| rules.has(&resolution.name));
+        let mut hint = match target.parse() {
+            Ok(address) if resolutions.iter().all(|resolution| !resolution.is_local) => world
+                .private_address_hint(
+                    source,
+                    &Resolution {
+                        address,
+                        name: name.clone(),
+                        is_local: false,
+                    },
+                    port,
+                ),
+            _ => None,
+        };
+        if !resolutions.is_empty() && !self.is_asked_by(&world, resolver.as_ref()) {
+            resolutions.clear();
+            hint = Some(OTHER_DNS.to_owned());
+        }
 
         let kernel = self.0.host.policy();
         kernel.add_resolutions(&mut world).await;
         for resolution in &resolutions {
             world.assume_resolution(source, resolution);
         }
-        let question = (from.as_str(), to.as_str(), port.into());
+        let question = (from.as_str(), target.as_str(), port);
         let mut verdict = kernel
             .check(&world, &self.0.node.networks(), question, &(self.0.forwarded)())
             .await?;
+        if let Some(side) = verdict.sides.first_mut().filter(|side| side.denied) {
+            side.near_miss = hint.or(side.near_miss.take());
+        }
+        if is_domain {
+            verdict.to = format!("{name} ({})", verdict.to);
+        }
         verdict.looked_up = resolutions.first().map(|resolution| resolution.name.clone());
-        if let Some(resolution) = outside {
-            verdict.to = format!("{} ({})", resolution.name, verdict.to);
-            if let Some(side) = verdict.sides.first_mut().filter(|side| side.denied) {
-                side.near_miss = world
-                    .private_address_hint(source, &resolution)
-                    .or(side.near_miss.take());
-            }
+        if !verdict.denied && !local.is_empty() && !is_listed {
+            verdict.warnings.push(format!(
+                "{} may reach {}, but its label does not list the name {name}",
+                verdict.from, verdict.to
+            ));
+            verdict.looked_up = Some(name);
+        }
+        if !verdict.denied
+            && let Ok(target) = target.parse()
+        {
+            self.follow_to_host(&world, [source, target], port, &mut verdict)
+                .await?;
         }
         Ok(verdict)
     }
 
+    /// If the target is another host, adds its verdict on the container that it publishes or exports at that port.
+    async fn follow_to_host(
+        &self,
+        world: &World,
+        [source, target]: [IpAddr; 2],
+        port: Port,
+        verdict: &mut ConnectionVerdict,
+    ) -> Result<(), RequestError> {
+        let is_known = world.host.contains(&target) || world.workload(target).is_some();
+        if is_known || self.0.host.config().is_kubernetes || world.policies().next().is_none() {
+            return Ok(());
+        }
+        let report = (self.0.report)(Detail::All).await?;
+        let mut connections = report.router.peers.iter().flat_map(|peer| &peer.connections);
+        let found = connections.find(|one| {
+            one.name != report.router.name
+                && one.address.parse().is_ok_and(|at: SocketAddr| at.ip() == target)
+        });
+        let Some(host) = found else { return Ok(()) };
+        // This host masquerades its containers.
+        let address = match underlay::path_to(self.0.host.netlink(), target).await {
+            Ok(path) if world.port_of(source).is_some() => path.source,
+            _ => source,
+        };
+        let request = CheckConnection {
+            from: address.to_string(),
+            to: target.to_string(),
+            names: Vec::new(),
+            port: port.into(),
+        };
+        let question = Request::Probe(
+            host.name.clone(),
+            Probe {
+                address,
+                test: Test::Check(request),
+            },
+        );
+        let mut answer = self
+            .ask(
+                host.name.parse().map_err(RequestError::internal)?,
+                &question,
+                TIMEOUT,
+            )
+            .await
+            .unwrap_or_default();
+        defuse(&mut answer);
+        let Ok(Outcome::Checked(there)) = serde_json::from_value(answer) else {
+            verdict.warnings.push(format!(
+                "{target} is a host that gave no verdict: if it publishes this port, run the command there"
+            ));
+            return Ok(());
+        };
+        for side in seen_from_here(*there, world)
+            .sides
+            .into_iter()
+            .filter(|side| side.translated_peer.is_some())
+        {
+            verdict
+                .sides
+                .retain(|known| known.is_egress || known.is_container);
+            verdict.denied |= side.denied;
+            verdict.sides.push(side);
+        }
+        Ok(())
+    }
+
+    /// Returns the settings of a container on this host. A namespace without a process has none.
+    async fn resolver_of(&self, world: &World, address: IpAddr) -> Option<Resolver> {
+        let container = probe::container_at(self.0.host.netlink(), world, address)
+            .await
+            .ok()?;
+        container.pid?;
+        Resolver::of(Some(container)).await.ok()
+    }
+
+    /// Returns whether WeaveDNS gets the queries of a container, as far as its settings are known.
+    fn is_asked_by(&self, world: &World, resolver: Option<&Resolver>) -> bool {
+        // WeaveDNS answers in place of Docker's server, which is on the loopback interface.
+        let is_ours =
+            |server: &SocketAddr| server.ip().is_loopback() || world.exempt.contains_key(&server.ip());
+        self.0.dns.is_some() && resolver.is_none_or(|resolver| resolver.servers.iter().any(is_ours))
+    }
+
     /// Returns the lookups in WeaveDNS that would lead a container from one of `names` to one of `targets`.
-    fn local_resolutions(&self, source: IpAddr, names: &[String], targets: &[IpAddr]) -> Vec<Resolution> {
+    fn local_resolutions<'a>(
+        &self,
+        source: IpAddr,
+        names: impl Iterator<Item = &'a String>,
+        targets: &[IpAddr],
+    ) -> Vec<Resolution> {
         let Some(dns) = &self.0.dns else { return Vec::new() };
         let all = names
-            .iter()
             .take(MAX_NAMES)
             .flat_map(|name| dns.resolve_locally(source, name));
         all.filter(|resolution| targets.contains(&resolution.address))
             .collect()
     }
 
-    /// Returns one address of a name.
+    /// Returns one address of an outside name.
     async fn resolve(&self, source: IpAddr, name: &str) -> Option<Resolution> {
         let address = match &self.0.dns {
-            Some(dns) if let Some(local) = dns.resolve_locally(source, name).into_iter().next() => {
-                return Some(local);
-            }
             Some(dns) => dns.resolve_outside(source, name).await?,
             None => tokio::net::lookup_host((name, 0)).await.ok()?.min()?.ip(),
         };
@@ -184,7 +320,7 @@ fn unlisted(world: &World, source: IpAddr, name: String, port: Port) -> Connecti
         is_container: true,
         is_remote: world.port_of(source).is_none(),
         denied: true,
-        reason: sandbox::UNLISTED_NAME.to_owned(),
+        reason: sandbox::refusal(world.workload(source)),
         ..Side::default()
     };
     ConnectionVerdict {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use weave_common::aggregates::AggregateKey;
 use weave_common::ip_addr;
 use weave_common::policy::UDP;
-use weave_dns_server::lookups::Refused;
+use weave_dns_server::lookups::{Fate, Queries};
 use weave_policy::domains::Resolution;
 use weave_policy::explain::{self, Ruling};
 use weave_policy::workload::Port;
@@ -60,7 +60,7 @@ impl Naming<'_> {
         let [world, _] = self.worlds;
         let by_name = |resolution: &Resolution| {
             let own = self.own_address(counted).filter(|_| aggregate.rule.is_some());
-            let hint = own.and_then(|own| world.private_address_hint(own, resolution));
+            let hint = own.and_then(|own| world.private_address_hint(own, resolution, counted.port()));
             FlowAggregate {
                 to: End {
                     address: (!world.accepts(resolution)).then_some(resolution.address),
@@ -73,28 +73,30 @@ impl Naming<'_> {
         counted.names.iter().map(by_name).collect()
     }
 
-    /// Returns the aggregate of the queries that WeaveDNS has refused.
-    pub(super) fn refusal(&self, refused: &Refused) -> FlowAggregate {
+    /// Returns the aggregate of queries that no connection shows.
+    pub(super) fn queries(&self, queries: &Queries) -> FlowAggregate {
         let workload = self
             .worlds
             .iter()
-            .find_map(|world| world.workload(refused.client));
+            .find_map(|world| world.workload(queries.client));
+        let denied = queries.fate == Fate::Refused;
+        let from = workload.map_or_else(|| End::named(Kind::Container, &queries.client), End::of);
         FlowAggregate {
-            from: workload.map_or_else(|| End::named(Kind::Container, &refused.client), End::of),
-            to: End::named(Kind::Domain, &refused.name),
+            from,
+            to: End::named(Kind::Domain, &queries.name),
             port: Port {
                 protocol: UDP,
                 number: weave_dns_server::server::PORT,
             },
-            denied: true,
+            denied,
             at_client: true,
-            connections: refused.queries,
+            connections: queries.count,
             probes: 0,
-            answered: false,
+            answered: !denied,
             is_counted_by_pods: false,
             bytes: 0,
             idle_seconds: 0,
-            rule: Some(sandbox::UNLISTED_NAME.to_owned()),
+            rule: denied.then(|| sandbox::refusal(workload)),
             is_audit: false,
             near_miss: None,
         }
@@ -195,8 +197,8 @@ impl Naming<'_> {
             (None, None) if world.host.contains(&address) => End::named(Kind::Host, &self.host),
             (None, None) => End::named(Kind::Outside, &address),
         };
-        let needs_no_rule =
-            end.kind == Kind::Host && counted.is_at_client() && world.is_exempt(address, counted.port());
+        let needs_no_rule = counted.is_forwarded_query
+            || end.kind == Kind::Host && counted.is_at_client() && world.is_exempt(address, counted.port());
         End {
             address: (end.selector.is_empty() && !needs_no_rule).then_some(address),
             ..end

@@ -18,6 +18,11 @@ impl End {
         self.address.is_none() && self.is_valid_domain()
     }
 
+    /// Returns whether it is the name of SRV records, which has no addresses (RFC 2782).
+    pub(super) fn is_service_record(&self) -> bool {
+        self.kind == Kind::Domain && self.name.starts_with('_')
+    }
+
     fn is_valid_domain(&self) -> bool {
         self.kind == Kind::Domain && !self.name.contains('*') && self.name.parse::<DomainPattern>().is_ok()
     }
@@ -85,6 +90,10 @@ pub(super) fn labels(subjects: &[&End], aggregates: &[FlowAggregate]) -> BTreeMa
 /// Returns the entries of the label that allow an aggregate.
 fn entries(FlowAggregate { from, to, port, .. }: &FlowAggregate) -> Vec<String> {
     let mut destinations = Vec::new();
+    // WeaveDNS asks on behalf of a sandbox. Another server would carry any name out.
+    if port.number == weave_dns_server::server::PORT && !to.is_service_record() {
+        return destinations;
+    }
     if to.kind == Kind::Container {
         let is_compose = to.selector.contains_key(weave_policy::workload::COMPOSE_SERVICE);
         let name = if is_compose && from.namespace == to.namespace {

@@ -235,8 +235,18 @@ impl ContainerDns {
 
     /// Removes an endpoint, and the server of a container without any other endpoint.
     pub(crate) async fn leave(&self, endpoint: &str) {
+        self.leave_except(endpoint, None).await;
+    }
+
+    /// As [`Self::leave`], but the endpoint stays in one namespace.
+    pub(crate) async fn leave_except(&self, endpoint: &str, kept: Option<NetnsId>) {
         self.state().awaited.remove(endpoint);
-        for container in self.state().containers.values_mut() {
+        for (_, container) in self
+            .state()
+            .containers
+            .iter_mut()
+            .filter(|(netns, _)| Some(**netns) != kept)
+        {
             container.endpoints.remove(endpoint);
         }
         self.end_servers(|container| container.endpoints.is_empty()).await;
