@@ -348,12 +348,17 @@ pub fn check<E: From<PolicyError>>(
             Direction::Ingress => (destination, source),
         };
         let ifindex = world.port_of(own);
+        let rules_of = if is_direct {
+            RuleSet::new
+        } else {
+            RuleSet::for_forwarding_with_audit
+        };
         let Ruling {
             action,
             reason,
             near_miss,
         } = match world.workload(own) {
-            Some(workload) => explain_side(&RuleSet::new(world, workload, direction), own, other, port),
+            Some(workload) => explain_side(&rules_of(world, workload, direction), own, other, port),
             None if !is_direct => continue,
             None => Ruling {
                 action: Verdict::ALLOW,
@@ -479,6 +484,14 @@ pub fn objection(
 ) -> Option<Ruling> {
     let set = RuleSet::new(world, world.workload(own)?, direction);
     let ruling = explain_side(&set, own, other, port);
+    (ruling.action != Verdict::ALLOW).then_some(ruling)
+}
+
+/// As [`objection`], for the egress rules of a client that this host passes on to the target of a service.
+#[must_use]
+pub fn objection_to_target(world: &World, [client, target]: [IpAddr; 2], port: Port) -> Option<Ruling> {
+    let set = RuleSet::for_forwarding_with_audit(world, world.workload(client)?, Direction::Egress);
+    let ruling = explain_side(&set, client, target, port);
     (ruling.action != Verdict::ALLOW).then_some(ruling)
 }
 

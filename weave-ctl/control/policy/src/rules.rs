@@ -191,6 +191,15 @@ impl<'a> RuleSet<'a> {
         Self::of_documents(world, subject, direction, enforced)
     }
 
+    /// As [`Self::for_forwarding`], but includes the rules in audit mode, which explanations mention.
+    pub(crate) fn for_forwarding_with_audit(
+        world: &'a World,
+        subject: &'a Workload,
+        direction: Direction,
+    ) -> Self {
+        Self::of_documents(world, subject, direction, world.policies())
+    }
+
     fn of_documents(
         world: &'a World,
         subject: &'a Workload,

@@ -39,11 +39,7 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
             .as_ref()
             .map(|dns| dns.domain.clone())
             .unwrap_or_default(),
-        addresses: report
-            .host_addresses
-            .iter()
-            .filter_map(|one| one.address.split('/').next()?.parse().ok())
-            .collect(),
+        addresses: host_addresses(report, world),
         share: own.map(|entry| entry.size as f64).sum::<f64>()
             / report.ipam.as_ref().map_or(1, |ipam| ipam.range_num_ips.max(1)) as f64,
         containers: containers
@@ -78,6 +74,24 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
         findings: findings.and_then(serde_json::from_value).unwrap_or_default(),
         ..Host::default()
     }
+}
+
+/// Returns the addresses of this host on the weave network, followed by the IPv6 addresses that they imply.
+fn host_addresses(report: &Report, world: &World) -> Vec<IpAddr> {
+    let given = report
+        .host_addresses
+        .iter()
+        .filter_map(|one| one.address.split('/').next()?.parse().ok());
+    let mut all: Vec<IpAddr> = given.collect();
+    for address in &world.host {
+        if let (IpAddr::V6(ip), Some(range)) = (address, world.ipv6)
+            && range.implied_by(*ip).is_some()
+            && !all.contains(address)
+        {
+            all.push(*address);
+        }
+    }
+    all
 }
 
 /// Returns [`Container::published`] of the container with these addresses.

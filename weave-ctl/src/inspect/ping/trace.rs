@@ -444,7 +444,7 @@ impl<'a> Trace<'a> {
         let last = server.map(|one| self.host_of(one)).transpose();
         let (last, down) = last.map_or_else(|fault| (None, Some(fault)), |host| (host.flatten(), None));
         let (source, target) = self.route((first, client), targets, server).await?;
-        self.policy(pair, source, target).await?;
+        self.policy(first, pair, source, target).await?;
         let peer = server.and_then(|one| self.view.names().find(|(_, name)| *name == one.host));
         match (&down, peer) {
             (Some(fault), _) => self.step("path", format!("unknown: {}", fault.what)),
@@ -470,8 +470,8 @@ impl<'a> Trace<'a> {
             |one: &SocketAddr| one.port() == port.number && (one.ip().is_unspecified() || one.ip() == target);
         let listens = listeners.as_ref().map(|all| all.iter().any(serves));
         // Policy has allowed `port` above.
-        let may_echo =
-            port == ECHO || matches!(self.check(source, target, ECHO).await, Ok(reply) if !reply.denied);
+        let may_echo = port == ECHO
+            || matches!(self.check_pair(first, pair, source, question(source, target, ECHO)).await, Ok(reply) if !reply.denied);
         let echo = async || {
             self.probe(
                 first,
@@ -627,14 +627,16 @@ impl<'a> Trace<'a> {
         };
         for (own, target) in pairs.filter(fits) {
             match self.probe(host, own, Test::Route(target)).await? {
+                // One interface can have several addresses, and rules see the one that the kernel chooses.
+                Probed::Route { source, .. } if source != own && client.addresses.contains(&source) => {}
                 Probed::Route {
                     is_weave, gateway, ..
                 } if is_weave => match gateway {
                     None => return Ok((own, target)),
                     Some(gateway) => routed = routed.or(Some((own, target, gateway))),
                 },
-                Probed::Route { device, .. } if server.is_none() => {
-                    other_exit = other_exit.or(Some((own, target, device)));
+                Probed::Route { device, source, .. } if server.is_none() => {
+                    other_exit = other_exit.or(Some((own, target, device, source)));
                 }
                 Probed::Route { device, .. } => elsewhere = format!(", and would send by {device}"),
                 _ => {}
@@ -650,9 +652,11 @@ impl<'a> Trace<'a> {
                 return Ok((own, target));
             }
         }
-        if let Some((own, target, device)) = other_exit {
+        if let Some((own, target, device, source)) = other_exit {
             self.step("route", format!("by {device}, outside the weave network"));
-            return Ok((own, target));
+            // The host refuses probes from an address that it does not know, such as that of a macvlan interface.
+            let is_known = self.probe(host, source, Test::Route(target)).await.is_ok();
+            return Ok((if is_known { source } else { own }, target));
         }
         let client = &client.end;
         Err(match server {
@@ -674,34 +678,51 @@ impl<'a> Trace<'a> {
         target: impl ToString,
         port: Port,
     ) -> Result<ConnectionVerdict, Failure> {
-        self.check_by_names(source, target, port, Vec::new()).await
+        self.check_here(question(source, target, port)).await
     }
 
-    async fn check_by_names(
+    /// Asks the client's host if the source is on another interface than weave's: no other host knows that address.
+    async fn check_pair(
         &self,
+        host: &Host,
+        pair: &Pair,
         source: IpAddr,
-        target: impl ToString,
-        port: Port,
-        names: Vec<String>,
-    ) -> Result<ConnectionVerdict, Failure> {
-        let request = CheckConnection {
-            from: source.to_string(),
-            to: target.to_string(),
-            names,
-            port: port.into(),
+        request: CheckConnection,
+    ) -> Result<ConnectionVerdict, Fault> {
+        let is_this_host = self.view.hosts.first().is_some_and(|this| this.peer == host.peer);
+        if is_this_host || pair.client.addresses.contains(&source) {
+            return Ok(self.check_here(request).await?);
+        }
+        let Probed::Checked(verdict) = self.probe(host, source, Test::Check(request)).await? else {
+            return Err(failure!("{} gave no verdict", host.name).into());
         };
+        crate::policy::warn(&verdict.warnings);
+        Ok(*verdict)
+    }
+
+    async fn check_here(&self, request: CheckConnection) -> Result<ConnectionVerdict, Failure> {
         let verdict = within(READ_TIMEOUT, self.client.send(&request)).await?;
         crate::policy::warn(&verdict.warnings);
         Ok(verdict)
     }
 
-    async fn policy(&mut self, pair: &Pair, source: IpAddr, target: IpAddr) -> Result<(), Fault> {
+    async fn policy(
+        &mut self,
+        host: &Host,
+        pair: &Pair,
+        source: IpAddr,
+        target: IpAddr,
+    ) -> Result<(), Fault> {
         let server = pair.server.as_ref();
         let names = server.map_or_else(
             || vec![pair.text.clone()],
             |server| server.lookup_names(&pair.text),
         );
-        let verdict = self.check_by_names(source, target, pair.port, names).await?;
+        let request = CheckConnection {
+            names,
+            ..question(source, target, pair.port)
+        };
+        let mut verdict = self.check_pair(host, pair, source, request).await?;
         if let Some(name) = verdict.looked_up.filter(|_| !verdict.denied)
             && self.resolve(&pair.client, &name).await?.is_empty()
         {
@@ -714,6 +735,10 @@ impl<'a> Trace<'a> {
         }
         if let Some(why) = verdict.separation {
             return Err(Fault::new(Cause::OtherNetwork, why, ["see 'weave network ls'"]));
+        }
+        if verdict.sides.iter().all(|side| side.translated_peer.is_none()) {
+            let behind = self.sides_behind_host(pair, source, target).await;
+            verdict.sides.extend(behind.unwrap_or_default());
         }
         for side in verdict.sides {
             let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
@@ -728,6 +753,22 @@ impl<'a> Trace<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the verdicts on the targets of a `weave service`, which only its host knows. A probe can't tell them, because a
+    /// relay accepts a connection before it judges it.
+    async fn sides_behind_host(&self, pair: &Pair, source: IpAddr, target: IpAddr) -> Option<Vec<Side>> {
+        let server = pair
+            .server
+            .as_ref()
+            .filter(|server| server.end.kind == Kind::Host)?;
+        let host = self.host_of(server).ok()??;
+        let test = Test::Check(question(source, target, pair.port));
+        let Ok(Probed::Checked(mut verdict)) = self.probe(host, source, test).await else {
+            return None;
+        };
+        verdict.sides.retain(|side| side.translated_peer.is_some());
+        Some(verdict.sides)
     }
 
     fn hops(&mut self, first: &'a Host, last: &'a str) -> Result<(), Fault> {
@@ -871,6 +912,16 @@ fn ensure_shared_network(client: &Container, server: &Container) -> Result<(), F
     let what = format!("they share no network: {from}; {to}");
     let run = "connect both to one network: 'docker network connect NETWORK CONTAINER', or 'weave attach --network NETWORK CONTAINER'";
     Err(Fault::new(Cause::OtherNetwork, what, [run]))
+}
+
+/// Returns the request for the verdict on a connection.
+fn question(source: IpAddr, target: impl ToString, port: Port) -> CheckConnection {
+    CheckConnection {
+        from: source.to_string(),
+        to: target.to_string(),
+        names: Vec::new(),
+        port: port.into(),
+    }
 }
 
 fn describe(container: &Container) -> String {

@@ -223,8 +223,13 @@ impl Naming<'_> {
         } else {
             Direction::Ingress
         };
-        let is_fitting = |ruling: &Ruling| counted.is_forwarded || counted.is_denied() != ruling.is_audit();
-        match explain::objection(world, direction, ends, counted.port()).filter(is_fitting) {
+        let is_fitting = |ruling: &Ruling| counted.is_denied() != ruling.is_audit();
+        let own_objection = if counted.is_forwarded {
+            explain::objection_to_target(world, ends, counted.port())
+        } else {
+            explain::objection(world, direction, ends, counted.port()).filter(is_fitting)
+        };
+        match own_objection {
             // The server's objection counts if its host does not tell of the aggregate.
             None if counted.is_at_client() && !counted.is_denied() => {
                 explain::later_objection(world, ends, counted.port())
