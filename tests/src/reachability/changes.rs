@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
-    AttachMethod, BRIDGED, Config, Container, Firewall, HOSTS, NAMES, NAMESPACES, NETWORKS, PORTS, Presence,
-    SUBNETS, Service, ServiceKind, in_subnet, is_named, lan, uplink,
+    AttachMethod, BRIDGED, Config, Container, Firewall, HOSTS, METADATA, NAMES, NAMESPACES, NETWORKS, PORTS,
+    PUBLIC, Presence, SUBNETS, Service, ServiceKind, in_subnet, is_named, lan, on_docker0, uplink,
 };
 use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
 use crate::random::Random;
@@ -223,6 +223,8 @@ impl Dice {
             ])?
         };
         self.containers_drawn += 1;
+        let has_eth0 =
+            matches!(method, AttachMethod::Command | AttachMethod::Proxy) && self.random.chance(50);
         Some(Change::Attach(Container {
             number: self.containers_drawn,
             host,
@@ -234,7 +236,35 @@ impl Dice {
             name: self.pick(NAMES)?,
             may_float: self.random.chance(30),
             addresses: Vec::new(),
+            eth0: has_eth0.then(|| on_docker0(100 + self.containers_drawn as u8)),
+            sandbox: self.random.chance(20).then(|| self.sandbox(subnet)),
         }))
+    }
+
+    /// Returns the rules of a label `weave.egress` for a container in this subnet.
+    fn sandbox(&mut self, subnet: usize) -> Policy {
+        let blocks = [
+            (PUBLIC, 32),
+            (METADATA, 32),
+            (uplink(0), 32),
+            (on_docker0(0), 24),
+            (in_subnet(subnet, 0), 24),
+        ];
+        let mut entries = Vec::new();
+        for (network, prefix) in blocks {
+            if self.random.chance(50) {
+                entries.push(Rule {
+                    action: Action::Pass,
+                    peers: Peers::Block {
+                        network,
+                        prefix,
+                        except: None,
+                    },
+                    port: self.maybe(40, PORTS),
+                });
+            }
+        }
+        Policy::sandbox(entries)
     }
 
     fn service(&mut self, config: &Config, host: usize) -> Option<Change> {
@@ -296,6 +326,10 @@ impl Dice {
             (lan(host), 32, None),
             (container, 32, None),
             (BRIDGED, 32, None),
+            (on_docker0(0), 24, Some(BRIDGED)),
+            (Ipv4Addr::UNSPECIFIED, 0, Some(METADATA)),
+            (METADATA, 32, None),
+            (PUBLIC, 32, None),
         ])?;
         // A ClusterNetworkPolicy has blocks only for egress, and no `except`.
         let peers = if self.random.chance(40) || (is_cluster && direction == Direction::Ingress) {

@@ -100,6 +100,8 @@ pub fn check(cluster: &Cluster, seed: u64, rounds: usize) -> Result<()> {
             name: "",
             may_float: false,
             addresses: vec![server.ip],
+            eth0: None,
+            sandbox: None,
         };
         (number, container)
     });

@@ -6,6 +6,9 @@
 //!   Bridged(0) ─┤ docker0      docker0 ├─ Bridged(1)
 //!               └─ containers in four subnets ─┘          their default route is their host, if it has an address
 //! ```
+//!
+//! Some containers also have an `eth0` on `docker0`, which masquerades; their default route then leads there. For `Host(n)`,
+//! `Lan(n)` also plays a server on the internet and the cloud's metadata service.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -32,8 +35,14 @@ pub(super) const NAMES: [&str; 2] = ["x", "y"];
 pub(super) const FLOATING: u8 = 251;
 /// Address of each host on Docker's bridge.
 pub(super) const DOCKER0: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
-/// Address of each [`Node::Bridged`].
-pub(super) const BRIDGED: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 2);
+/// Address of each [`Node::Bridged`], above those that an engine allocates.
+pub(super) const BRIDGED: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 200);
+/// Address of a server on the internet.
+pub(super) const PUBLIC: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
+/// Address of the cloud's metadata service.
+pub(super) const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
+/// Addresses that each host routes to its own [`Node::Lan`].
+pub(super) const OUTSIDE: [Ipv4Addr; 2] = [PUBLIC, METADATA];
 pub(super) const ALL_HOSTS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);
 /// Stands for the link-local address that follows from the MAC address of the sender or the receiver. It has only a twin.
 pub(super) const LINK_LOCAL: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 1);
@@ -50,6 +59,23 @@ pub(super) fn uplink(host: usize) -> Ipv4Addr {
 /// Returns the address of a [`Node::Lan`].
 pub(super) fn lan(host: usize) -> Ipv4Addr {
     Ipv4Addr::new(172, 30, 0, 3 + host as u8)
+}
+
+/// Returns the number of the [`Node::Lan`] that a host reaches at an address.
+pub(super) fn machine_at(host: usize, ip: Ipv4Addr) -> Option<usize> {
+    if OUTSIDE.contains(&ip) {
+        return Some(host);
+    }
+    HOSTS.into_iter().find(|other| lan(*other) == ip)
+}
+
+/// Returns an address on Docker's bridge.
+pub(super) fn on_docker0(last: u8) -> Ipv4Addr {
+    Ipv4Addr::new(172, 17, 0, last)
+}
+
+pub(super) fn is_on_docker0(ip: Ipv4Addr) -> bool {
+    on_docker0(ip.octets()[3]) == ip
 }
 
 /// Returns an address of one of weave's subnets, which have 24 bits.
@@ -85,7 +111,7 @@ pub(super) enum Node {
     Host(usize),
     /// A machine without weave.
     Lan(usize),
-    /// A container on Docker's bridge.
+    /// A container on Docker's bridge that is not attached.
     Bridged(usize),
 }
 
@@ -113,6 +139,10 @@ pub(super) struct Container {
     pub may_float: bool,
     /// Addresses that weave has allocated.
     pub addresses: Vec<Ipv4Addr>,
+    /// Address on Docker's bridge. An engine replaces it with one of its own choice.
+    pub eth0: Option<Ipv4Addr>,
+    /// Rules of the label `weave.egress`.
+    pub sandbox: Option<Policy>,
 }
 
 impl Container {
@@ -217,19 +247,52 @@ impl Config {
 
     pub fn addresses(&self, node: Node) -> Vec<Ipv4Addr> {
         match node {
-            Node::Container(number) => self.containers[&number].addresses.clone(),
+            Node::Container(number) => {
+                let container = &self.containers[&number];
+                container
+                    .addresses
+                    .iter()
+                    .copied()
+                    .chain(container.eth0)
+                    .collect()
+            }
             Node::Host(host) => {
                 let on_bridge = self.hosts[host].subnets.iter().filter_map(|own| own.address);
                 on_bridge.chain([uplink(host), DOCKER0]).collect()
             }
-            Node::Lan(host) => vec![lan(host)],
+            Node::Lan(host) => vec![lan(host), PUBLIC, METADATA],
             Node::Bridged(_) => vec![BRIDGED],
         }
     }
 
+    /// Returns the host that a node is, runs on or routes through.
+    pub fn host_of(&self, node: Node) -> usize {
+        match node {
+            Node::Container(number) => self.containers[&number].host,
+            Node::Host(host) | Node::Lan(host) | Node::Bridged(host) => host,
+        }
+    }
+
+    /// Returns whether an address has an IPv6 twin. The engine's bridge network has only IPv4.
+    pub fn has_twin(&self, ip: Ipv4Addr) -> bool {
+        let is_from_engine = |owner: &Container| owner.eth0 == Some(ip) && self.hosts[owner.host].has_engine;
+        ip.octets()[3] != 255 && !self.containers.values().any(is_from_engine)
+    }
+
+    /// Returns the same configuration without policies and sandboxes.
+    pub fn without_rules(&self) -> Self {
+        let mut open = self.clone();
+        open.policies.clear();
+        for container in open.containers.values_mut() {
+            container.sandbox = None;
+        }
+        open
+    }
+
+    /// Returns the attached container that has an address on any of its interfaces.
     pub fn container_at(&self, ip: Ipv4Addr) -> Option<&Container> {
         let mut all = self.containers.values();
-        all.find(|container| container.addresses.contains(&ip))
+        all.find(|container| container.addresses.contains(&ip) || container.eth0 == Some(ip))
     }
 
     /// Returns the host with this address; the first for [`DOCKER0`].
@@ -249,6 +312,9 @@ impl Config {
 
     /// Returns the router of a container's default route.
     pub fn router(&self, container: &Container) -> Option<Ipv4Addr> {
+        if container.eth0.is_some() {
+            return Some(DOCKER0);
+        }
         let mut own = container.addresses.iter();
         own.find_map(|ip| self.presence(container.host, *ip).address)
     }

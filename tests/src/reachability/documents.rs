@@ -1,12 +1,12 @@
-//! Writes the model's policies as documents.
+//! Writes the model's policies as documents and labels.
 
 use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
 
-use super::config::NAMESPACES;
+use super::config::{NAMESPACES, subnet_of};
 use super::probes::twin;
-use super::rules::{App, Direction, Peers, Policy, Rule, Tier};
+use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
 
 fn selector(app: Option<App>) -> Value {
     app.map_or(json!({}), |app| json!({"matchLabels": {"app": app}}))
@@ -30,6 +30,7 @@ pub(super) fn namespaces(policy: &Policy) -> Vec<Option<&'static str>> {
     match policy.tier {
         Tier::Namespace => NAMESPACES.map(Some).into(),
         Tier::Admin | Tier::Baseline => vec![None],
+        Tier::Label => Vec::new(),
     }
 }
 
@@ -63,6 +64,24 @@ pub(super) fn document(number: usize, policy: &Policy, namespace: Option<&str>) 
     }
 }
 
+/// Returns the value of the label `weave.egress`.
+pub(super) fn egress_label(sandbox: &Policy) -> String {
+    let mut entries = Vec::new();
+    for rule in &sandbox.rules {
+        let (Action::Pass, Peers::Block { network, prefix, .. }) = (rule.action, rule.peers) else {
+            continue;
+        };
+        let [ipv4, ipv6] = blocks(network, prefix);
+        for block in [ipv4, format!("[{ipv6}]")] {
+            entries.push(match rule.port {
+                Some(port) => format!("{block}:{port},{block}:{port}/udp"),
+                None => block,
+            });
+        }
+    }
+    entries.join(",")
+}
+
 fn namespace_rule(rule: &Rule, field: &str) -> Value {
     let peers = match rule.peers {
         Peers::Containers(app) => json!([pods(app)["pods"]]),
@@ -85,6 +104,12 @@ fn namespace_rule(rule: &Rule, field: &str) -> Value {
 fn cluster_rule(rule: &Rule, field: &str) -> Value {
     let peer = match rule.peers {
         Peers::Containers(app) => pods(app),
+        // A Deny also holds for the implied IPv6 addresses.
+        Peers::Block { network, prefix, .. }
+            if rule.action == Action::Deny && subnet_of(network).is_some() =>
+        {
+            json!({"networks": [format!("{network}/{prefix}")]})
+        }
         Peers::Block { network, prefix, .. } => json!({"networks": blocks(network, prefix)}),
     };
     let mut written = json!({"action": format!("{:?}", rule.action), field: [peer]});

@@ -3,18 +3,21 @@
 //!
 //! `config` and `rules` describe a configuration, and `model` says who may reach what in it. `changes` draws the next
 //! one, and `site` builds it. `probes` lists what is tried, and `wire` sends it. `names` has the model
-//! and the probes of WeaveDNS. `cluster` applies the same policies to Services and sidecars in Kubernetes.
+//! and the probes of WeaveDNS. `tools` and `flows` compare what commands say with the wire.
+//! `cluster` applies the same policies to Services and sidecars in Kubernetes.
 //!
 //! # What is checked
 //!
 //! **The reachability test** looks for features that undo each other's protection. A seed draws the launch options of
 //! two hosts, and then changes: containers (by command, CNI, proxy or plugin; on one or two of the default, a named and
-//! an internal network), `expose`, services, published ports,
+//! an internal network; some with Docker's `eth0` or the label `weave.egress`), `expose`, services, published ports,
 //! policies, bandwidth limits, `--allow-source`, names in projects, forwarding, firewalls and restarts; with host
 //! keys, a revocation comes last. One lab goes through ten configurations, each one to three changes after the last.
 //! In each, machines on the LAN, containers on Docker's bridge, users of the hosts and attached containers probe all
-//! addresses, over IPv4 and IPv6, by TCP, UDP, fragments, broadcasts and forged frames. A reference model, which uses
-//! no code of weave, says what must arrive and what must not; `policy check` must agree for a sample. Allowed probes
+//! addresses, including those of an outside server and a metadata service,
+//! over IPv4 and IPv6, by TCP, UDP, fragments, broadcasts and forged frames. A reference model, which uses
+//! no code of weave, says what must arrive and what must not. For a sample, `policy check`, `ping` and `flows`
+//! must agree with the wire. Allowed probes
 //! are repeated until they arrive. Forbidden ones count as blocked when allowed ones that were sent after them have
 //! arrived. A difference prints the seed and all commands. `cargo xtask soak --only reachability` runs 200
 //! configurations (`--configurations`, `--seed`). CONTRIBUTING.md says how a feature adds itself.
@@ -23,11 +26,13 @@ mod changes;
 pub mod cluster;
 mod config;
 mod documents;
+mod flows;
 mod model;
 mod names;
 mod probes;
 mod rules;
 mod site;
+mod tools;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -38,7 +43,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 
 use self::changes::{Change, Dice};
-use self::config::{Config, HOSTS, Node};
+use self::config::{HOSTS, Node};
 use self::model::Expected;
 use self::probes::{Kind, Probe};
 use self::site::Site;
@@ -51,8 +56,6 @@ pub const PER_LAB: usize = 10;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which forbidden probes are still awaited after the allowed ones that were sent behind them have arrived.
 const GRACE: Duration = Duration::from_millis(100);
-/// Number of allowed, and of denied, probes of a configuration about which `policy check` is asked.
-const CHECKS: usize = 3;
 /// Number of lines after which a list of differences is cut off.
 const MAX_LINES: usize = 60;
 
@@ -68,6 +71,8 @@ pub struct Summary {
     allowed: usize,
     forbidden: usize,
     checks: usize,
+    pings: usize,
+    flows: usize,
     names: usize,
 }
 
@@ -76,13 +81,15 @@ impl fmt::Display for Summary {
         write!(
             f,
             "{} configurations, made by {} changes in {} labs: {} allowed and {} forbidden probes, {} answers of \
-             `policy check` and {} of WeaveDNS agree with the model",
+             `policy check`, {} of `ping`, {} of `flows` and {} of WeaveDNS agree with the model",
             self.configurations,
             self.changes,
             self.labs,
             self.allowed,
             self.forbidden,
             self.checks,
+            self.pings,
+            self.flows,
             self.names
         )
     }
@@ -240,12 +247,13 @@ impl Trial<'_> {
         self.summary.allowed += allowed.len();
         self.summary.forbidden += forbidden.len();
         if config.is_revoked {
-            // The models of names and of `policy check` are those of one cluster.
+            // The models of names and of the commands are those of one cluster.
             return Ok(());
         }
         self.summary.names += names::compare(&self.site)?;
-        self.ask(&mut dice, &allowed, true)?;
-        self.ask(&mut dice, &forbidden, false)
+        let mut sample = tools::sample(&config, &mut dice, &allowed, true);
+        sample.extend(tools::sample(&config, &mut dice, &forbidden, false));
+        self.ask(&sample)
     }
 
     /// Repeats allowed probes until each has got through. Returns the tickets that did.
@@ -293,47 +301,21 @@ impl Trial<'_> {
         }
     }
 
-    /// Asks `policy check` about some of the probes whose fate on the wire only policy has decided.
-    fn ask(&mut self, dice: &mut Dice, probes: &[Probe], have_arrived: bool) -> Result<()> {
-        let config = &self.site.config;
-        let open = Config {
-            policies: [].into(),
-            ..config.clone()
-        };
-        let candidates = probes.iter().filter(|probe| {
-            matches!(probe.kind, Kind::Tcp | Kind::Udp)
-                && matches!(open.expect(probe), Expected::Answered(_))
-                && !config.questions(probe, 0).is_empty()
-        });
-        let candidates = if config.policies.is_empty() {
-            Vec::new()
-        } else {
-            Vec::from_iter(candidates)
-        };
-        for _ in 0..CHECKS {
-            let Some(probe) = dice.pick(&candidates) else {
-                break;
-            };
-            let mut answers = Vec::new();
-            for (host, from, to) in config.questions(probe, dice.random.below(2) as usize) {
-                let (from, to) = (probe.in_family(from), Probe { to, ..**probe }.destination());
-                let protocol = if probe.kind == Kind::Udp { "/udp" } else { "" };
-                let node = Node::Host(host);
-                let answer = self
-                    .site
-                    .exec(node, &format!("weave-ctl policy check {from} '{to}{protocol}'"))?;
-                ensure!(matches!(answer.code, 0 | 2), "{node}: {answer}");
-                answers.push((answer.success(), format!("{node}: {answer}")));
+    /// Compares `policy check`, `ping` and `flows` with what has become of some probes.
+    fn ask(&mut self, sample: &[tools::Observed]) -> Result<()> {
+        let site = &self.site;
+        let wire = self.wire.as_mut().context("no servers run")?;
+        for observed in sample {
+            self.summary.checks += tools::check(site, observed)?;
+            if let Node::Container(number) = observed.probe.from
+                && tools::has_default_source(site, &observed.probe)?
+            {
+                let sender = &site.config.containers[&number];
+                wire.serve_during(|| tools::ping(site, sender, observed))?;
+                self.summary.pings += 1;
             }
-            let (verdicts, texts): (Vec<_>, Vec<_>) = answers.into_iter().unzip();
-            let fate = if have_arrived { "arrives" } else { "is blocked" };
-            ensure!(
-                verdicts.contains(&false) != have_arrived,
-                "{probe} {fate}, but\n{}",
-                texts.join("\n")
-            );
-            self.summary.checks += verdicts.len();
         }
+        self.summary.flows += flows::compare(site, wire, &mut self.ports, sample)?;
         Ok(())
     }
 }

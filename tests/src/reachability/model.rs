@@ -6,11 +6,11 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
-    BRIDGED, Config, Container, Firewall, GROUP, HOSTS, LINK_LOCAL, Node, ON_EVERY_LINK, PORTS, Service,
-    ServiceKind, is_internal, is_named, lan, network_of, subnet_of, uplink,
+    BRIDGED, Config, Container, DOCKER0, Firewall, GROUP, HOSTS, LINK_LOCAL, Node, ON_EVERY_LINK, PORTS,
+    Service, ServiceKind, is_internal, is_named, is_on_docker0, machine_at, network_of, subnet_of, uplink,
 };
 use super::probes::{Kind, Probe};
-use super::rules::{Action, Decision, Direction, Selected, Tier};
+use super::rules::{Action, Decision, Direction, Selected};
 
 /// Expected outcome of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,15 +53,14 @@ enum Client {
     Process,
     Weave(Ipv4Addr),
     Uplink(Ipv4Addr),
-    Docker,
+    Docker(Ipv4Addr),
 }
 
 impl Client {
     fn address(self) -> Option<Ipv4Addr> {
         match self {
             Self::Process => None,
-            Self::Weave(ip) | Self::Uplink(ip) => Some(ip),
-            Self::Docker => Some(BRIDGED),
+            Self::Weave(ip) | Self::Uplink(ip) | Self::Docker(ip) => Some(ip),
         }
     }
 }
@@ -84,9 +83,12 @@ impl Config {
             // No command opens a host to link-local senders, or at the ports of its bridge (docs/isolation.md).
             _ if source == LINK_LOCAL => Blocked,
             (_, Kind::PortFrame(_)) => Blocked,
+            (Node::Container(_), _) if is_on_docker0(source) => {
+                self.enter_docker0(self.host_of(probe.from), source, to)
+            }
             (Node::Container(number), _) => self.leave_container(&self.containers[&number], probe),
             (Node::Host(host), _) => self.at_host(host, Client::Process, to),
-            (Node::Bridged(host), _) => self.at_host(host, Client::Docker, to),
+            (Node::Bridged(host), _) => self.enter_docker0(host, source, to),
             (Node::Lan(_), Kind::Frame(_)) if subnet_of(source).is_some() => Blocked,
             (Node::Lan(router), _) => {
                 let neighbour = HOSTS.into_iter().find(|host| uplink(*host) == *to.ip());
@@ -129,7 +131,12 @@ impl Config {
             Kind::Frame(Node::Host(host)) => enter(host).promised_if(false),
             Kind::Frame(receiver) if to.ip().is_multicast() => {
                 let at = |ip| self.direct(sender, source, SocketAddrV4::new(ip, to.port()));
-                let mut ways: Vec<_> = self.addresses(receiver).into_iter().map(at).collect();
+                let mut ways: Vec<_> = self
+                    .addresses(receiver)
+                    .into_iter()
+                    .filter(|ip| !is_on_docker0(*ip))
+                    .map(at)
+                    .collect();
                 ways.push(self.broadcast(sender, probe, receiver));
                 Unspecified.only_if(ways.iter().any(|way| *way != Blocked))
             }
@@ -142,6 +149,26 @@ impl Config {
                 .map_or_else(|| self.direct(sender, source, to), enter),
             _ => enter(sender.host).only_if(self.router(sender).is_some()),
         }
+    }
+
+    /// Follows a connection from an `eth0` on Docker's bridge. Rules hold there as on weave, but networks don't.
+    fn enter_docker0(&self, host: usize, source: Ipv4Addr, to: SocketAddrV4) -> Expected {
+        if *to.ip() == DOCKER0 || !is_on_docker0(*to.ip()) {
+            return self.at_host(host, Client::Docker(source), to);
+        }
+        let may_send = self
+            .container_at(source)
+            .is_none_or(|sender| self.may_send(sender, to));
+        self.leave_docker0(host, Some(source), to).only_if(may_send)
+    }
+
+    /// Follows a connection to an `eth0` on Docker's bridge. `client` is as in [`Self::send_on`].
+    fn leave_docker0(&self, host: usize, client: Option<Ipv4Addr>, to: SocketAddrV4) -> Expected {
+        let Some(target) = self.container_at(*to.ip()) else {
+            return Answered(Node::Bridged(host)).only_if(*to.ip() == BRIDGED);
+        };
+        Answered(Node::Container(target.number))
+            .only_if(client.is_none_or(|client| self.admits(target, client, to.port())))
     }
 
     /// Returns whether frames pass between two hosts.
@@ -169,23 +196,16 @@ impl Config {
         let is_local = self.addresses(Node::Host(host)).contains(to.ip());
         let (sender, origin) = match client {
             Client::Weave(ip) => (self.container_at(ip), Some(self.presence(host, ip))),
+            Client::Docker(ip) => (self.container_at(ip), None),
             _ => (None, None),
         };
-        // A container needs no rule for its own host, but the tier Admin can deny it.
-        let may_send = sender.is_none_or(|sender| {
-            if is_local && sender.host == host {
-                self.decide(sender, Direction::Egress, *to.ip(), to.port()) != Decision::Denied(Tier::Admin)
-            } else {
-                self.may_send(sender, to)
-            }
-        });
-        if !may_send {
+        // A container's own host is a destination like any other.
+        if sender.is_some_and(|sender| !self.may_send(sender, to)) {
             return Blocked;
         }
         if let Some(service) = self.service_at(host, to) {
             let target = service.target;
-            let may_send =
-                target.ip().is_loopback() || sender.is_none_or(|sender| self.may_send(sender, target));
+            let may_send = sender.is_none_or(|sender| self.may_be_passed_on(sender, target));
             // Policy cannot keep a container from itself.
             let is_itself = sender.is_some_and(|sender| sender.addresses.contains(target.ip()));
             return match self.serve(host, client, service, *to.ip()).only_if(may_send) {
@@ -214,15 +234,16 @@ impl Config {
                 .send_on(host, None, to)
                 .only_if(!is_inwards || destination.is_open()),
             _ if !this.forwards => Blocked,
-            Client::Weave(_) | Client::Docker if is_inwards => Blocked,
-            Client::Weave(_) if *to.ip() == BRIDGED => Unspecified,
+            Client::Weave(_) | Client::Docker(_) if is_inwards => Blocked,
+            Client::Weave(source) if is_on_docker0(*to.ip()) => {
+                self.leave_docker0(host, Some(source), to).promised_if(false)
+            }
             Client::Weave(_) if origin.is_some_and(|origin| origin.without_masquerade) => {
-                let machine = HOSTS.into_iter().find(|other| lan(*other) == *to.ip());
-                machine.map_or(Unspecified, |other| {
+                machine_at(host, *to.ip()).map_or(Unspecified, |other| {
                     Answered(Node::Lan(other)).answered_if(other == host)
                 })
             }
-            Client::Weave(_) => self.send_on(host, None, to),
+            Client::Weave(_) | Client::Docker(_) => self.send_on(host, None, to),
             Client::Uplink(_) if !destination.is_exposed || subnet_of(*to.ip()).is_some_and(is_named) => {
                 Blocked
             }
@@ -235,7 +256,6 @@ impl Config {
                 })
             }
             Client::Uplink(source) => self.send_on(host, Some(source), to),
-            Client::Docker => Unspecified,
         }
     }
 
@@ -244,7 +264,7 @@ impl Config {
     fn faces_outside(&self, ip: Ipv4Addr) -> bool {
         let is_symmetric = |target: &Container| {
             self.router(target)
-                .is_none_or(|router| target.has_one_interface_for(ip, router))
+                .is_none_or(|router| router != DOCKER0 && target.has_one_interface_for(ip, router))
         };
         !is_internal(ip) && self.container_at(ip).is_none_or(is_symmetric)
     }
@@ -283,9 +303,11 @@ impl Config {
         if ip.is_loopback() {
             return Answered(Node::Host(host));
         }
+        if is_on_docker0(ip) {
+            return self.leave_docker0(host, client, to);
+        }
         if subnet_of(ip).is_none() {
-            let machine = HOSTS.into_iter().find(|other| lan(*other) == ip);
-            return match (machine, self.host_at(ip)) {
+            return match (machine_at(host, ip), self.host_at(ip)) {
                 (Some(other), _) => Answered(Node::Lan(other)),
                 (_, Some(other)) => self.at_host(other, Client::Uplink(uplink(host)), to),
                 _ => Unspecified,
@@ -321,7 +343,7 @@ impl Config {
                 let place = self.presence(host, source);
                 return Unspecified
                     .only_if(place.is_open())
-                    .only_if(host == sender.host || !needs_rule || self.may_send(sender, probe.to));
+                    .only_if(!needs_rule || self.may_send(sender, probe.to));
             }
             Node::Lan(_) | Node::Bridged(_) => return Blocked,
         };
@@ -339,7 +361,7 @@ impl Config {
         let is_shut_out = |ip: &Ipv4Addr| match egress.decide(self.end(*ip), port) {
             Decision::Allowed => false,
             Decision::Isolated => needs_rule && is_excepted(*ip),
-            Decision::Denied(_) => true,
+            Decision::Denied => true,
         };
         let denies = |rules: &Selected, ip| {
             let mut all = rules.rules();
@@ -347,7 +369,8 @@ impl Config {
         };
         // Whether a Deny or an `except` that an earlier rule overrides stops the frame is not specified.
         let hosts = HOSTS.map(|host| self.addresses(Node::Host(host))).concat();
-        let is_named = (attached.iter().chain(&hosts).chain([&address]))
+        let secondary = self.containers.values().flat_map(|other| &other.eth0);
+        let is_named = (attached.iter().chain(secondary).chain(&hosts).chain([&address]))
             .any(|ip| denies(&egress, *ip) || is_excepted(*ip));
         let is_neighbour = target.address_in(subnet_of(source)).is_some();
         // The servers join the group on the first interface.
@@ -375,6 +398,11 @@ impl Config {
             _ if service.is_some_and(|it| matches!(it.kind, ServiceKind::Route | ServiceKind::Published)) => {
                 vec![]
             }
+            // Only its own host knows an address on Docker's bridge.
+            (Node::Container(_) | Node::Bridged(_), ..) if is_on_docker0(*to.ip()) => {
+                ask(self.host_of(probe.from))
+            }
+            (Node::Bridged(own), None, _) if owner != Some(1 - own) => ask(own),
             (Node::Container(_), Some(_), _) => ask(any_host),
             (Node::Container(number), None, _) => {
                 let own = self.containers[&number].host;
@@ -394,13 +422,14 @@ impl Config {
                 };
                 ask(host).into_iter().chain(second).collect()
             }
-            (Node::Lan(_) | Node::Bridged(_), None, Some(host)) if *to.ip() == uplink(host) => ask(host),
+            (Node::Lan(_), None, Some(host)) if *to.ip() == uplink(host) => ask(host),
             _ => vec![],
         }
     }
 
-    fn selected(&self, container: &Container, direction: Direction) -> Selected<'_> {
-        let selected = self.policies.values().filter(|policy| {
+    fn selected<'a>(&'a self, container: &'a Container, direction: Direction) -> Selected<'a> {
+        let all = container.sandbox.iter().chain(self.policies.values());
+        let selected = all.filter(|policy| {
             policy.direction == direction && policy.subject.is_none_or(|app| app == container.app)
         });
         Selected(selected.collect())
@@ -412,6 +441,15 @@ impl Config {
 
     fn may_send(&self, sender: &Container, to: SocketAddrV4) -> bool {
         self.decide(sender, Direction::Egress, *to.ip(), to.port()) == Decision::Allowed
+    }
+
+    /// As [`Self::may_send`], for the target of a service, which a sandbox need not list (docs/sandbox.md).
+    fn may_be_passed_on(&self, sender: &Container, target: SocketAddrV4) -> bool {
+        let unlabelled = Container {
+            sandbox: None,
+            ..sender.clone()
+        };
+        self.may_send(&unlabelled, target)
     }
 
     fn admits(&self, target: &Container, source: Ipv4Addr, port: u16) -> bool {

@@ -82,7 +82,9 @@ impl Config {
         if may_be_denied {
             return Vec::from_iter(hosts);
         }
-        let containers = self.containers.values().filter_map(|one| {
+        // The labels of sandboxes list no names.
+        let unrestricted = self.containers.values().filter(|one| one.sandbox.is_none());
+        let containers = unrestricted.filter_map(|one| {
             let server = self
                 .router(one)
                 .filter(|ip| self.presence(one.host, *ip).is_open())?;

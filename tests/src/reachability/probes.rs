@@ -4,8 +4,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
 use super::config::{
-    ALL_HOSTS, BRIDGED, Config, Container, DOCKER0, FLOATING, GROUP, HOSTS, LINK_LOCAL, Node, ON_EVERY_LINK,
-    PORTS, in_subnet, lan, subnet_of, uplink,
+    ALL_HOSTS, BRIDGED, Config, Container, FLOATING, GROUP, HOSTS, LINK_LOCAL, METADATA, Node, ON_EVERY_LINK,
+    OUTSIDE, PORTS, in_subnet, is_on_docker0, lan, subnet_of, uplink,
 };
 use crate::endpoints::implied_ipv6;
 use crate::random::Random;
@@ -91,8 +91,10 @@ pub(super) fn twin(ip: Ipv4Addr) -> Ipv6Addr {
         [0, ..] => Ipv6Addr::UNSPECIFIED,
         [10, ..] => implied_ipv6(ip),
         [127, ..] => Ipv6Addr::LOCALHOST,
+        _ if ip == METADATA => Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
         [169, 254, ..] => Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0),
         [172, 30, _, last] => Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, last.into()),
+        [198, .., last] => Ipv6Addr::new(0x2001, 0xdb8, 0x198, 0, 0, 0, 0, last.into()),
         [224, ..] => Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1),
         [239, ..] => Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 1, 0x101),
         [.., last] => Ipv6Addr::new(0xfd00, 0x17, 0, 0, 0, 0, 0, last.into()),
@@ -114,7 +116,7 @@ pub(super) fn all(config: &Config, random: &mut Random) -> Vec<Probe> {
             Node::Bridged(_) => {}
         }
         for (source, to, kind) in attempts {
-            let has_twin = to.ip().octets()[3] != 255;
+            let has_twin = config.has_twin(source) && config.has_twin(*to.ip());
             let has_ipv4 = source != LINK_LOCAL && *to.ip() != LINK_LOCAL;
             for ipv6 in [false, true]
                 .into_iter()
@@ -141,23 +143,16 @@ fn at_ports(ip: Ipv4Addr) -> [SocketAddrV4; 2] {
 
 /// Connections to all servers, and to the ports of services at all addresses of their hosts.
 fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
-    let is_attached = matches!(from, Node::Container(_));
+    let is_container = matches!(from, Node::Container(_) | Node::Bridged(_));
     let mut destinations = Vec::new();
     for node in config.nodes() {
         for ip in config.addresses(node) {
-            // Only one of the two Docker bridges can be meant.
-            let is_hidden = match (from, node) {
-                _ if ip != DOCKER0 && ip != BRIDGED => false,
-                (Node::Container(number), Node::Host(host) | Node::Bridged(host)) => {
-                    config.containers[&number].host != host
-                }
-                (Node::Host(own) | Node::Bridged(own), Node::Host(host)) => own != host,
-                _ => true,
-            };
-            if is_hidden {
+            // Each host has its own Docker bridge and its own way out.
+            let is_nearby = config.host_of(from) == config.host_of(node) && !matches!(from, Node::Lan(_));
+            if !is_nearby && (is_on_docker0(ip) || OUTSIDE.contains(&ip)) {
                 continue;
             }
-            if node != from && (is_attached || subnet_of(ip).is_some()) {
+            if node != from && (is_container || subnet_of(ip).is_some() || is_on_docker0(ip)) {
                 destinations.extend(at_ports(ip));
             }
             if let Node::Host(host) = node {
@@ -186,7 +181,7 @@ fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
 
 fn source_towards(config: &Config, sender: &Container, to: Ipv4Addr) -> Ipv4Addr {
     let routed = || sender.address_in(subnet_of(config.router(sender)?));
-    let source = sender.address_in(subnet_of(to)).or_else(routed);
+    let source = sender.address_in(subnet_of(to)).or(sender.eth0).or_else(routed);
     source.unwrap_or(sender.addresses[0])
 }
 
@@ -213,7 +208,7 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
             foreign
                 .chain(config.addresses(node))
                 .chain(ON_EVERY_LINK)
-                .chain([Ipv4Addr::LOCALHOST, lan(host)])
+                .chain([Ipv4Addr::LOCALHOST, lan(host), METADATA])
                 .map(|ip| (ip, Kind::Frame(node))),
         );
         aims.extend([uplink(host), ALL_HOSTS].map(|ip| (ip, Kind::PortFrame(node))));

@@ -5,8 +5,10 @@ use std::net::Ipv4Addr;
 /// Place of a policy in the order of rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tier {
+    /// The label `weave.egress`.
+    Label,
     Admin,
-    /// A NetworkPolicy. The other tiers are ClusterNetworkPolicies.
+    /// A NetworkPolicy. `Admin` and `Baseline` are ClusterNetworkPolicies.
     Namespace,
     Baseline,
 }
@@ -79,13 +81,35 @@ pub(super) struct Policy {
     pub rules: Vec<Rule>,
 }
 
+impl Policy {
+    /// Returns the rules of the label `weave.egress`: its entries, which pass, and a denial of the rest (control.md 6.10).
+    pub fn sandbox(mut rules: Vec<Rule>) -> Self {
+        let peers = Peers::Block {
+            network: Ipv4Addr::UNSPECIFIED,
+            prefix: 0,
+            except: None,
+        };
+        rules.push(Rule {
+            action: Action::Deny,
+            peers,
+            port: None,
+        });
+        Self {
+            tier: Tier::Label,
+            subject: None,
+            direction: Direction::Egress,
+            rules,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     Allowed,
     /// A NetworkPolicy selects the container, and no rule matches.
     Isolated,
-    /// A rule of this tier denies.
-    Denied(Tier),
+    /// A rule denies.
+    Denied,
 }
 
 /// The policies that select one container in one direction, in the order of their priorities.
@@ -97,7 +121,7 @@ impl Selected<'_> {
     }
 
     pub fn decide(&self, other: End, port: u16) -> Decision {
-        for tier in [Tier::Admin, Tier::Namespace, Tier::Baseline] {
+        for tier in [Tier::Label, Tier::Admin, Tier::Namespace, Tier::Baseline] {
             let policies = self.0.iter().filter(|policy| policy.tier == tier);
             let mut rules = policies.clone().flat_map(|policy| &policy.rules);
             match rules
@@ -105,7 +129,7 @@ impl Selected<'_> {
                 .map(|rule| rule.action)
             {
                 Some(Action::Accept) => return Decision::Allowed,
-                Some(Action::Deny) => return Decision::Denied(tier),
+                Some(Action::Deny) => return Decision::Denied,
                 None if tier == Tier::Namespace && policies.count() > 0 => return Decision::Isolated,
                 Some(Action::Pass) | None => {}
             }

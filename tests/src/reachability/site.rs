@@ -9,15 +9,18 @@ use serde_json::{Value, json};
 use super::changes::{Change, Naming};
 use super::config::{
     AttachMethod, BRIDGED, Config, Container, DOCKER0, FLOATING, Firewall, HOSTS, INTERNAL, NETWORKS, Node,
-    SUBNETS, Service, ServiceKind, in_subnet, is_named, lan, subnet_of, uplink,
+    OUTSIDE, SUBNETS, Service, ServiceKind, in_subnet, is_named, lan, on_docker0, subnet_of, uplink,
 };
-use super::documents::{document, namespaces};
+use super::documents::{document, egress_label, namespaces};
 use super::probes::twin;
 use super::rules::{Policy, Tier};
 use crate::engine::Engine;
 use crate::lab::{Host, Lab, host_firewall, netns};
 use crate::packets;
 use crate::process::{self, LIMIT, Output};
+
+/// With the smallest MTU, no IPv6 fragment is lost to path MTU discovery, which would look like a denial.
+const SMALL_MTU: &str = "sysctl -qw net.ipv6.conf.eth0.mtu=1280";
 
 /// Network interface of a node.
 #[derive(Clone, Debug)]
@@ -141,38 +144,72 @@ impl<'a> Site<'a> {
         self.namespaces.extend([
             (Node::Host(host), this.netns().to_owned()),
             (Node::Lan(host), machine.netns().to_owned()),
-            (Node::Bridged(host), bridged.clone()),
+            (Node::Bridged(host), bridged),
         ]);
         if self.config.hosts[host].has_engine {
             self.commands.push(format!("{}# dockerd &", Node::Host(host)));
         } else {
             Engine::make_bridge(this)?;
         }
-        let (router, router6, docker6, bridged6) =
-            (uplink(host), twin(uplink(host)), twin(DOCKER0), twin(BRIDGED));
-        this.sh(&format!(
-            "sysctl -qw net.ipv6.conf.docker0.disable_ipv6=0; ip address add {docker6}/64 dev docker0 nodad
-             ip link add bridged up master docker0 type veth peer name eth0 netns {bridged}"
-        ))?;
-        // With the smallest MTU, no IPv6 fragment is lost to path MTU discovery, which would look like a denial.
-        let small = "sysctl -qw net.ipv6.conf.eth0.mtu=1280";
-        let script = format!(
-            "ip link set eth0 up; ip address add {BRIDGED}/16 dev eth0; ip address add {bridged6}/64 dev eth0 nodad
-             ip route add default via {DOCKER0}; ip route add default via {docker6}; {small}"
-        );
-        self.exec(Node::Bridged(host), &script)?.ok()?;
+        self.set_up_docker0(host)?;
+        self.add_eth0(host, Node::Bridged(host), BRIDGED)?;
+        self.add_outside(host)?;
+        let router = uplink(host);
+        let router6 = twin(router);
         let range6 = twin(Ipv4Addr::new(10, 32, 0, 0));
         let routes =
             format!("ip route add 10.32.0.0/12 via {router}; ip route add {range6}/64 via {router6}");
-        self.run(Node::Lan(host), &format!("{routes}; {small}"))?;
+        self.run(Node::Lan(host), &format!("{routes}; {SMALL_MTU}"))?;
         self.read_interface(Node::Lan(host), "eth0").map(drop)
+    }
+
+    /// Gives Docker's bridge IPv6, and masquerades what leaves it, as Docker does.
+    fn set_up_docker0(&mut self, host: usize) -> Result<()> {
+        let gateway6 = twin(DOCKER0);
+        let subnet = on_docker0(0);
+        let subnet6 = twin(subnet);
+        let script = format!(
+            "sysctl -qw net.ipv6.conf.docker0.disable_ipv6=0; ip address add {gateway6}/64 dev docker0 nodad; \
+             nft 'table inet exit {{ chain out {{ type nat hook postrouting priority 100; \
+             ip saddr {subnet}/16 oifname != docker0 masquerade; \
+             ip6 saddr {subnet6}/64 oifname != docker0 masquerade; }}; }}'"
+        );
+        self.run(Node::Host(host), &script).map(drop)
+    }
+
+    /// Connects a namespace to Docker's bridge, as Docker does.
+    fn add_eth0(&mut self, host: usize, node: Node, address: Ipv4Addr) -> Result<()> {
+        let netns = self.netns(node);
+        let pair = format!("ip link add veth{node} up master docker0 type veth peer name eth0 netns {netns}");
+        self.run(Node::Host(host), &pair)?;
+        let address6 = twin(address);
+        let gateway6 = twin(DOCKER0);
+        let script = format!(
+            "ip link set eth0 up; ip address add {address}/16 dev eth0; ip address add {address6}/64 dev eth0 nodad; \
+             ip route add default via {DOCKER0}; ip route add default via {gateway6}; {SMALL_MTU}"
+        );
+        self.run(node, &script).map(drop)
+    }
+
+    /// Gives the [`OUTSIDE`] addresses to a host's machine on the LAN, and routes them there.
+    fn add_outside(&mut self, host: usize) -> Result<()> {
+        let router = lan(host);
+        let router6 = twin(router);
+        for ip in OUTSIDE {
+            let ip6 = twin(ip);
+            let addresses = format!("ip address add {ip} dev lo; ip address add {ip6} dev lo nodad");
+            self.run(Node::Lan(host), &addresses)?;
+            let routes = format!("ip route add {ip} via {router}; ip route add {ip6} via {router6}");
+            self.run(Node::Host(host), &routes)?;
+        }
+        Ok(())
     }
 
     fn launch_command(&self, host: usize) -> String {
         let (this, flag) = (self.host(host), |is_set, text| if is_set { text } else { "" });
         format!(
             "{}weave-ctl launch --no-restart --ipv6 --name {} --nickname {} --ipalloc-default-subnet {} \
-             --ipalloc-init consensus=2 {}{}",
+             --ipalloc-init consensus=2 --allow-inspection {}{}",
             flag(
                 self.config.has_password,
                 "WEAVE_PASSWORD=nobody-guesses-these-words "
@@ -322,9 +359,17 @@ impl<'a> Site<'a> {
         let netns = host.container_named(&node.to_string()).netns().to_owned();
         if self.namespaces.insert(node, netns.clone()).is_none() && !has_engine {
             netns::create(&netns)?;
+            if let Some(address) = container.eth0 {
+                self.add_eth0(container.host, node, address)?;
+            }
         }
         let nets = nets(container);
-        let app = container.app;
+        let labels = label_options(container);
+        let network = if container.eth0.is_some() {
+            "--net bridge"
+        } else {
+            "--net none"
+        };
         let namespace = container.namespace;
         let rate = if container.is_limited { "100mbit" } else { "none" };
         let limit = if container.is_limited {
@@ -334,17 +379,17 @@ impl<'a> Site<'a> {
         };
         let run = |options: &str| {
             format!(
-                "run -d --name {node} --label app={app} --label weave.namespace={namespace}{limit} {options} box sleep 9999"
+                "run -d --name {node} {labels} --label weave.namespace={namespace}{limit} {options} box sleep 9999"
             )
         };
         // Docker does not wait for weave to learn the labels of a plugin's container.
         self.is_in_flux |= container.method == AttachMethod::Plugin;
         Ok(match container.method {
             AttachMethod::Command if has_engine => {
-                format!("docker {}; weave-ctl attach {nets} {node}", run("--net none"))
+                format!("docker {}; weave-ctl attach {nets} {node}", run(network))
             }
             AttachMethod::Command => format!(
-                "weave-ctl attach {nets} --namespace {namespace} --label app={app} --rate {rate} netns:{netns}"
+                "weave-ctl attach {nets} --namespace {namespace} {labels} --rate {rate} netns:{netns}"
             ),
             AttachMethod::Cni => format!(
                 "weave-ctl cni install --bin-dir $WEAVE_RUN_DIR/bin --conf-dir $WEAVE_RUN_DIR/net.d; {}",
@@ -352,7 +397,7 @@ impl<'a> Site<'a> {
             ),
             AttachMethod::Proxy => format!(
                 "docker $(weave-ctl config) {}",
-                run(&format!("--net none -e WEAVE_CIDR='{nets}'"))
+                run(&format!("{network} -e WEAVE_CIDR='{nets}'"))
             ),
             AttachMethod::Plugin => {
                 let subnets = &container.subnets;
@@ -375,8 +420,13 @@ impl<'a> Site<'a> {
         let mut config = crate::runtime::config("1.0.0");
         config["network"] = NETWORKS[container.subnets[0]].into();
         config["ipam"] = json!({"subnet": cidr(container.subnets[0])});
-        config["args"] = json!({"cni": {"labels": [{"key": "app", "value": container.app},
-            {"key": "weave.namespace", "value": container.namespace}]}});
+        let mut labels = labels(container);
+        labels.push(("weave.namespace", container.namespace.to_owned()));
+        let labels: Value = labels
+            .iter()
+            .map(|(key, value)| json!({"key": key, "value": value}))
+            .collect();
+        config["args"] = json!({"cni": {"labels": labels}});
         if container.is_limited {
             let limits = json!({"ingressRate": 100_000_000, "ingressBurst": 8_000_000,
                                 "egressRate": 100_000_000, "egressBurst": 8_000_000});
@@ -432,8 +482,12 @@ impl<'a> Site<'a> {
                 "cd /run/netns; touch {file}; mount --no-canonicalize --bind {found} $PWD/{file}"
             ))?;
         }
+        let eth0 = match container.eth0 {
+            Some(_) => self.read_interface(node, "eth0")?.pop(),
+            None => None,
+        };
         let addresses = if container.method == AttachMethod::Plugin {
-            // The exit through Docker's own bridge is not part of the model.
+            // The exit through `docker_gwbridge` is not part of the model.
             self.run(node, "ip route flush exact 0/0")?;
             self.read_plugin_interfaces(container)?
         } else {
@@ -444,9 +498,12 @@ impl<'a> Site<'a> {
             subnets == container.subnets,
             "{node} has the addresses {addresses:?}"
         );
-        self.commands.push(format!("    # {node} has {addresses:?}"));
+        self.commands
+            .push(format!("    # {node} has {addresses:?}, and {eth0:?} on docker0"));
         let known = self.config.containers.get_mut(&container.number);
-        known.context("the container is unknown")?.addresses = addresses;
+        let known = known.context("the container is unknown")?;
+        known.addresses = addresses;
+        known.eth0 = eth0;
         Ok(())
     }
 
@@ -512,7 +569,7 @@ impl<'a> Site<'a> {
                 None => self.routers.remove(&number),
             };
             let script = match router {
-                _ if router == before => continue,
+                _ if router == before || container.eth0.is_some() => continue,
                 Some(ip) => format!(
                     "ip route replace default via {ip}; ip route replace default via {}",
                     twin(ip)
@@ -523,6 +580,22 @@ impl<'a> Site<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the labels that decide a container's rules.
+fn labels(container: &Container) -> Vec<(&'static str, String)> {
+    let mut labels = vec![("app", container.app.to_owned())];
+    if let Some(sandbox) = &container.sandbox {
+        labels.push(("weave.egress", egress_label(sandbox)));
+    }
+    labels
+}
+
+fn label_options(container: &Container) -> String {
+    let options = labels(container)
+        .into_iter()
+        .map(|(key, value)| format!("--label '{key}={value}'"));
+    Vec::from_iter(options).join(" ")
 }
 
 fn cidr(subnet: usize) -> String {

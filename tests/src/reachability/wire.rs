@@ -119,6 +119,17 @@ impl Wire {
         }
     }
 
+    /// Keeps the servers answering while another thread does some work.
+    pub fn serve_during(&mut self, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+        std::thread::scope(|scope| {
+            let worker = scope.spawn(work);
+            while !worker.is_finished() {
+                self.run(Duration::from_millis(5));
+            }
+            worker.join().ok().context("a thread has panicked")?
+        })
+    }
+
     pub fn seen(&self, ticket: Ticket) -> Seen {
         self.seen.get(&ticket).cloned().unwrap_or_default()
     }
@@ -167,9 +178,10 @@ fn listen(site: &Site, node: Node, events: &Events) -> Result<()> {
     let mut addresses = site.config.addresses(node);
     addresses.extend(matches!(node, Node::Host(_)).then_some(Ipv4Addr::LOCALHOST));
     addresses.push(Ipv4Addr::UNSPECIFIED);
-    let both = addresses
-        .into_iter()
-        .flat_map(|ip| [IpAddr::V4(ip), twin(ip).into()]);
+    let both = addresses.into_iter().flat_map(|ip| {
+        let ipv6 = site.config.has_twin(ip).then(|| twin(ip).into());
+        std::iter::once(IpAddr::V4(ip)).chain(ipv6)
+    });
     for address in both.flat_map(|ip| PORTS.map(|port| SocketAddr::new(ip, port))) {
         let bound = |kind| -> io::Result<Socket> {
             let socket = socket(address, kind)?;
@@ -204,11 +216,11 @@ fn listen(site: &Site, node: Node, events: &Events) -> Result<()> {
 async fn serve_udp(socket: tokio::net::UdpSocket, node: Node, events: Events) {
     let mut ticket = [0; 8];
     while let Ok((length, client)) = socket.recv_from(&mut ticket).await {
-        // The health checks of services are empty.
+        // The datagrams of health checks and of `weave ping` are empty.
         if length == ticket.len() {
             let _ended = events.send((Ticket::from_be_bytes(ticket), Some(node)));
-            let _no_route = socket.send_to(&ticket, client).await;
         }
+        let _no_route = socket.send_to(&ticket[..length], client).await;
     }
 }
 
