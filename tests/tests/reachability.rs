@@ -5,8 +5,9 @@ use std::io::Write as _;
 
 use weave_tests::reachability::{self, Summary};
 
-/// The first has CNI, a route, host keys and a host without the fast path; the second has Docker and a password.
-const DEFAULT_SEEDS: &str = "1,16";
+/// The first has CNI, host keys, a host without the fast path, and masqueraded connections to a container's `eth0`. The second has
+/// Docker, a password, routes and a sandbox.
+const DEFAULT_SEEDS: &str = "17,16";
 
 /// The environment variable `WEAVE_REACHABILITY_SEEDS` selects other seeds, separated by commas.
 #[test]

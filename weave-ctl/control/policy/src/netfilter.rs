@@ -30,14 +30,18 @@ pub fn chains(world: &World, bridge: &str) -> Option<String> {
     let mut jumps: BTreeMap<(Direction, &str, &str), Vec<String>> = BTreeMap::new();
     // Another container can get an address of a secondary port while no daemon runs, and must not lose its own way out.
     let into_bridge = format!("oifname \"{bridge}\" ");
+    // Masquerading hides a client on the weave bridge from the secondary port of its target.
+    let from_bridge = format!("iifname \"{bridge}\" ");
     let primary = world
         .holders
         .iter()
         .map(|entry| (entry, &Direction::BOTH[..], ""));
-    let secondary = world
-        .secondary
-        .iter()
-        .map(|entry| (entry, &[Direction::Egress][..], into_bridge.as_str()));
+    let secondary = world.secondary.iter().flat_map(|entry| {
+        [
+            (entry, &[Direction::Egress][..], into_bridge.as_str()),
+            (entry, &[Direction::Ingress][..], from_bridge.as_str()),
+        ]
+    });
     for ((address, holder), directions, condition) in primary.chain(secondary) {
         for &direction in directions {
             let set = RuleSet::for_forwarding(world, &holder.workload, direction);
