@@ -15,7 +15,7 @@ const TYPE_A: u8 = 1;
 const TYPE_CNAME: u8 = 5;
 const TYPE_SRV: u8 = 33;
 /// Target and port in the SRV record of every name that exists.
-const SERVICE: (&str, u16) = ("mirror.example.com", 8000);
+const SERVICE: (&str, u16) = ("mirror.example.com", 80);
 /// Length beyond which a response over UDP is truncated, in bytes.
 const MAX_DATAGRAM: usize = 512;
 

@@ -436,7 +436,10 @@ impl Config {
     }
 
     fn decide(&self, container: &Container, direction: Direction, other: Ipv4Addr, port: u16) -> Decision {
-        self.selected(container, direction).decide(self.end(other), port)
+        let holder = self.containers.values().find(|one| one.eth0 == Some(other));
+        let primary = holder.map_or(&[][..], |holder| &holder.addresses);
+        self.selected(container, direction)
+            .decide_with(self.end(other), primary, port)
     }
 
     fn may_send(&self, sender: &Container, to: SocketAddrV4) -> bool {

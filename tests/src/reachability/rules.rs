@@ -121,11 +121,22 @@ impl Selected<'_> {
     }
 
     pub fn decide(&self, other: End, port: u16) -> Decision {
+        self.decide_with(other, &[], port)
+    }
+
+    /// As [`Self::decide`], for a secondary port of the container with these weave addresses. A `Deny` of one of them holds there.
+    pub fn decide_with(&self, other: End, primary: &[Ipv4Addr], port: u16) -> Decision {
+        let denies_container = |rule: &Rule| {
+            let is_single = matches!(rule.peers, Peers::Block { prefix: 32, .. });
+            rule.action == Action::Deny
+                && is_single
+                && primary.iter().any(|ip| rule.matches((*ip, None), port))
+        };
         for tier in [Tier::Label, Tier::Admin, Tier::Namespace, Tier::Baseline] {
             let policies = self.0.iter().filter(|policy| policy.tier == tier);
             let mut rules = policies.clone().flat_map(|policy| &policy.rules);
             match rules
-                .find(|rule| rule.matches(other, port))
+                .find(|rule| rule.matches(other, port) || denies_container(rule))
                 .map(|rule| rule.action)
             {
                 Some(Action::Accept) => return Decision::Allowed,

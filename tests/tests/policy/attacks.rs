@@ -121,8 +121,10 @@ fn an_address_of_this_host_does_not_open_another_host_that_has_it_too() {
         }
         apply(own, &[no_egress("client")])?;
         check_dropped(lab, &receiver(own.netns(), 2)?, || send_to(own, 2))?;
-        // The query to WeaveDNS is allowed, and fills the cache of verdicts for the same flow.
-        check_dropped(lab, &receiver(other.netns(), 53)?, || send_to(own, 53).and(send_to(other, 53)))
+        apply(own, &[network_policy("client", "client", json!({"egress": [{"to": [{"ipBlock": {"cidr": "172.17.0.1/32"}}]}]}))])?;
+        check_arrives(own.netns(), 3, || send_to(own, 3))?;
+        // The allowed frame fills the cache of verdicts for the same flow.
+        check_dropped(lab, &receiver(other.netns(), 3)?, || send_to(own, 3).and(send_to(other, 3)))
     });
 }
 

@@ -1,10 +1,14 @@
 //! Interfaces that Docker gives an attached container, and its published ports (control.md 6.9).
 
+use std::net::{SocketAddr, UdpSocket};
+
 use anyhow::ensure;
 use serde_json::{Value, json};
+use socket2::{Domain, Socket, Type};
 use weave_tests::compose::{in_project, write_file};
 use weave_tests::echo::Server;
 use weave_tests::engine::GATEWAY;
+use weave_tests::lab::netns;
 use weave_tests::policy::{apply, deny_egress, network_policy, run_with_file};
 use weave_tests::process::{LIMIT, wait_for};
 
@@ -66,6 +70,49 @@ fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon
         engine.sh("docker rm -f db")?;
         engine.weave(&["reset", "--force"])?.ok()?;
         reach(&late.netns, denied[0]).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
+    plan(1).test("pol-bridge", |lab| {
+        let site = Site::start(lab)?;
+        let host = site.engine.host();
+        let [db, web, thief] = [site.run("db", "")?, site.run("web", "")?, site.run("thief", "")?];
+        let on_weave = site.engine.attach("db")?;
+        site.engine.attach("web")?;
+        let from_web = json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
+        apply(host, &[network_policy("db", "db", from_web)])?;
+        let [server, client] = [
+            site.address_of("db", "bridge")?,
+            site.address_of("web", "bridge")?,
+        ];
+        reach(&web.netns, &format!("{server}:80"))?;
+
+        let receiver = netns::inside(&db.netns, || Ok(UdpSocket::bind((server, 9000))?))?;
+        let forger = netns::inside(&thief.netns, || {
+            let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+            socket.set_ip_transparent_v4(true)?;
+            socket.bind(&SocketAddr::new(client, 0).into())?;
+            Ok(UdpSocket::from(socket))
+        })?;
+        wait_for("a denial", LIMIT, || {
+            forger.send_to(b"x", (server, 9000))?;
+            Ok(site
+                .engine
+                .weave(&["flows"])?
+                .ok()?
+                .contains("9000/udp")
+                .then_some(()))
+        })?;
+        receiver.set_nonblocking(true)?;
+        ensure!(receiver.recv(&mut [0]).is_err(), "the forged packet has arrived");
+
+        let mut denial = deny_egress("web", "db");
+        denial["spec"]["egress"][0]["to"] = json!([{"networks": [format!("{on_weave}/32")]}]);
+        apply(host, &[denial])?;
+        site.expect("web", &[], &[&format!("{server}:80")])
     });
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Site<'a> {
     pub(super) engine: Engine<'a>,
     pub(super) outside: &'a Host,
     pub(super) dns: NameServer,
-    _servers: [Server; 3],
+    pub(super) servers: Vec<Server>,
 }
 
 pub(super) fn plan(hosts: u8) -> Plan {
@@ -57,7 +57,7 @@ impl<'a> Site<'a> {
             engine: Engine::start(host)?,
             outside,
             dns: NameServer::start(outside.netns(), outside.address(), records)?,
-            _servers: [
+            servers: vec![
                 Server::start(outside.netns(), 80, "server")?,
                 Server::start(outside.netns(), 443, "server")?,
                 Server::start(host.netns(), 443, "server")?,

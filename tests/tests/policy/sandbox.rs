@@ -151,12 +151,12 @@ git -c user.name=test -c user.email=test@example.org commit -qm first && git upd
 "#;
 /// Fetches from both with the programs of the host.
 const FETCH: &str = r#"
-echo 'http 8000/tcp' > /etc/services
+echo 'http 80/tcp' > /etc/services
 mkdir -p /tmp /etc/apt/apt.conf.d /var/lib/apt/lists/partial /var/cache/apt/archives/partial /var/lib/dpkg && cd /tmp && : > /var/lib/dpkg/status
-echo 'deb [trusted=yes] http://deb.example.com:8000 ./' > /etc/apt/sources.list
+echo 'deb [trusted=yes] http://deb.example.com ./' > /etc/apt/sources.list
 apt-get -qq update && apt-get -qq download tool && cat tool_1_all.deb
-git clone -q http://example.org:8000/repo/.git && cat repo/file
-git clone -q http://other.example:8000/repo/.git other || echo refused
+git clone -q http://example.org/repo/.git && cat repo/file
+git clone -q http://other.example/repo/.git other || echo refused
 "#;
 
 #[test]
@@ -164,13 +164,14 @@ git clone -q http://other.example:8000/repo/.git other || echo refused
 fn apt_and_git_work_in_a_sandbox() {
     plan(1).test("pol-apt-git", |lab| {
         ["apt-get", "git"].into_iter().try_for_each(need)?;
-        let site = Site::start(lab)?;
+        let mut site = Site::start(lab)?;
+        site.servers.clear();
         let files = tempfile::tempdir()?;
         let directory = files.path().display().to_string();
         site.outside.sh(&format!("cd {directory}\n{PUBLISH}"))?;
         let _server = site
             .outside
-            .spawn(&["busybox", "httpd", "-f", "-p", "8000", "-h", &directory])?;
+            .spawn(&["busybox", "httpd", "-f", "-p", "80", "-h", &directory])?;
         let shared = ["/usr", "/lib", "/lib64"]
             .into_iter()
             .filter(|path| std::fs::exists(path).unwrap_or(false));
@@ -182,10 +183,9 @@ fn apt_and_git_work_in_a_sandbox() {
         };
         // Without the label apt follows an SRV record, as it does at Debian's archive.
         fetch(&format!("--name=first --dns={}", site.outside.address()))?.ok()?;
-        let suggested =
-            "weave.egress=_http._tcp.deb.example.com:53/udp,example.org:8000,mirror.example.com:8000";
-        site.wait_printed("policy suggest", &[&format!("{suggested},other.example:8000 ")])?;
-        for label in [suggested, "weave.egress=deb.example.com:8000,example.org:8000"] {
+        let suggested = "weave.egress=_http._tcp.deb.example.com:53/udp,example.org:80,mirror.example.com:80";
+        site.wait_printed("policy suggest", &[&format!("{suggested},other.example:80 ")])?;
+        for label in [suggested, "weave.egress=deb.example.com:80,example.org:80"] {
             let output = fetch(&format!("--label={label}"))?;
             ensure!(output.stdout == "contents\ncloned\nrefused\n", "{output}");
         }
@@ -203,8 +203,8 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
         engine.sh(&format!("for job in 1 2 3; do docker run --rm --name job$job --net=weave {label} box sh -c 'echo | busybox nc example.org 443'; done"))?;
         let _db = site.run("db", "--net=weave --network-alias=database")?;
         let _sandbox = site.run("box", &format!("--net=weave {label} --add-host=fixed.example:{OTHER}"))?;
-        site.expect("box", &["db:80", "fixed.example:443"], &["fixed.example:80"])?;
-        site.wait_printed("ping box database:80", &["box cannot look up database"])?;
+        site.expect("box", &["database:80", "db:80", "fixed.example:443"], &["fixed.example:80"])?;
+
         site.wait_printed("policy list", &["Label weave.egress enforce 1"])?;
         site.wait_printed("flows", &["job1 example.org", "job2 example.org", "job3 example.org"])?;
 
@@ -216,6 +216,14 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
         engine.sh(&format!("docker $({weave} config) run -d --name proxied {label} box sleep 100000"))?;
         site.expect("proxied", &["example.org:443"], &[])?;
         engine.sh("docker network create side && docker network connect side proxied")?;
-        site.expect("proxied", &["example.org:443"], &["example.com:443"])
+        site.expect("proxied", &["example.org:443"], &["example.com:443"])?;
+
+        engine.sh("docker rm -f late")?;
+        wait_for("the end of the finding", LIMIT, || Ok((!engine.weave(&["doctor"])?.stdout.contains("weave.egress")).then_some(())))?;
+        engine.sh("docker network create -o com.docker.network.container_iface_prefix=net odd")?;
+        let _plain = site.run("plain", "--net=odd")?;
+        engine.weave(&["stop"])?.ok()?;
+        engine.sh("docker network connect odd proxied")?;
+        check_closed(&engine.netns_of("proxied")?, &[&format!("{}:80", site.address_of("plain", "odd")?)])
     });
 }

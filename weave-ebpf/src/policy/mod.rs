@@ -20,8 +20,11 @@ mod translated;
 
 use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
+use weave_common::Source;
 use weave_common::policy::test_run::{self, Mode};
-use weave_common::policy::{Direction, PortKey, PortRules, Settings, Verdict, mac_word, mark};
+use weave_common::policy::{
+    AddressIdentity, Direction, PortKey, PortRules, Settings, Verdict, mac_word, mark,
+};
 
 use crate::maps::source;
 use crate::packet::{DROP, NEXT, eth, ifindex, priority};
@@ -270,6 +273,9 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     if scratch.is_dry_run || scratch.packet.kind == Kind::Unreadable {
         return true;
     }
+    if scratch.port.is_secondary != 0 && has_borrowed_address(ctx, scratch) {
+        rules::evaluate_as_stranger(scratch);
+    }
     let is_deferred = host_nat::is_on() && translated::is_deferred(ctx, scratch);
     let is_reply = (is_deferred || scratch.verdict.action != Verdict::ALLOW)
         && flows::belongs_to_connection(ctx, scratch);
@@ -290,6 +296,31 @@ fn evaluate(ctx: &TcContext, scratch: &mut Scratch) -> bool {
     !is_deferred
 }
 
+/// Returns whether an incoming packet has the address of a secondary port, but has not come through that port. Docker's bridges
+/// check no addresses, and Docker reuses them while the daemon is away.
+#[inline(never)]
+fn has_borrowed_address(ctx: &TcContext, scratch: &Scratch) -> bool {
+    let packet = &scratch.packet;
+    if packet.direction == Direction::Egress
+        || scratch.remote.owner < AddressIdentity::SECONDARY
+        || ifindex(ctx) == LOOPBACK
+    {
+        return false;
+    }
+    // SAFETY: reads a field of the context.
+    let arrived_at = unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() };
+    !source(arrived_at).is_some_and(|sender| has_address(sender, packet.flow.remote, packet.is_ipv6))
+}
+
+#[inline(always)]
+fn has_address(port: &Source, address: [u64; 2], is_ipv6: bool) -> bool {
+    if is_ipv6 {
+        spoof_ipv6::has_ip(port, address)
+    } else {
+        spoof::has_ip(port, ((address[1] >> 32) as u32).to_ne_bytes())
+    }
+}
+
 /// Returns whether a frame to the container's MAC address has a destination that is not one of its IP addresses. The
 /// sender's rules were checked for that destination, but the container would accept a broadcast address, or that of
 /// another of its interfaces.
@@ -302,9 +333,5 @@ fn is_misaddressed(scratch: &Scratch) -> bool {
     let Some(own) = source(packet.flow.ifindex).filter(|own| mac_word(own.mac) == scratch.to_mac) else {
         return false;
     };
-    if packet.is_ipv6 {
-        !spoof_ipv6::has_ip(own, packet.flow.local)
-    } else {
-        !spoof::has_ip(own, ((packet.flow.local[1] >> 32) as u32).to_ne_bytes())
-    }
+    !has_address(own, packet.flow.local, packet.is_ipv6)
 }

@@ -35,6 +35,17 @@ pub fn evaluate_as_request(scratch: &mut Scratch) {
     }
 }
 
+/// Denies an incoming request if the rules would deny it to an unknown sender.
+#[inline(never)]
+pub fn evaluate_as_stranger(scratch: &mut Scratch) {
+    if rule_set(scratch, Direction::Ingress) != PortRules::OPEN
+        && let Some(verdict) = look_up(scratch, Direction::Ingress, AddressIdentity::ANYONE)
+        && verdict.action == Verdict::DENY
+    {
+        scratch.verdict = verdict;
+    }
+}
+
 #[inline(always)]
 fn identify_remote(scratch: &mut Scratch) {
     let key = AddressKey {

@@ -10,7 +10,6 @@ use crate::block::Block;
 use crate::domains::DomainPattern;
 use crate::selector::Selector;
 use crate::workload::{Labels, protocol_name};
-use weave_types::ipv6_range::Ipv6Range;
 
 /// Annotation that puts a document into audit mode if its value is `"true"`.
 pub(crate) const AUDIT_ANNOTATION: &str = "weave.works/audit";
@@ -105,15 +104,15 @@ impl Document {
         }
     }
 
-    /// Returns a copy whose `Deny` rules also have the IPv6 addresses that their IPv4 addresses imply; `None` if there are none.
-    pub(crate) fn denying_implied(&self, range: Ipv6Range) -> Option<Self> {
+    /// Returns a copy whose `Deny` rules also have the addresses that their own imply; `None` if there are none.
+    pub(crate) fn denying_implied(&self, implied: &impl Fn(Block) -> Vec<Block>) -> Option<Self> {
         let mut rules = self.policy.as_ref()?.rules.iter().flatten();
-        if rules.all(|rule| rule.implied_denials(range).is_empty()) {
+        if rules.all(|rule| rule.implied_denials(implied).is_empty()) {
             return None;
         }
         let mut copy = self.clone();
         for rule in copy.policy.as_mut()?.rules.iter_mut().flatten() {
-            rule.peers.extend(rule.implied_denials(range));
+            rule.peers.extend(rule.implied_denials(implied));
         }
         Some(copy)
     }
@@ -163,12 +162,12 @@ pub(crate) struct Rule {
 }
 
 impl Rule {
-    fn implied_denials(&self, range: Ipv6Range) -> Vec<Peer> {
-        let implied = self.peers.iter().filter_map(|peer| match peer {
-            Peer::Addresses { block, .. } if self.action == Action::Deny => block.implied(range),
+    fn implied_denials(&self, implied: &impl Fn(Block) -> Vec<Block>) -> Vec<Peer> {
+        let denied = self.peers.iter().filter_map(|peer| match peer {
+            Peer::Addresses { block, .. } if self.action == Action::Deny => Some(*block),
             _ => None,
         });
-        implied.map(Peer::from).collect()
+        denied.flat_map(implied).map(Peer::from).collect()
     }
 }
 

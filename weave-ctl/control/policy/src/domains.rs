@@ -87,6 +87,12 @@ impl NameRules {
             .is_none_or(|listed| listed.iter().any(|pattern| pattern.matches(name)))
     }
 
+    /// Returns the names without a wildcard in the container's label.
+    pub fn listed_names(&self) -> impl Iterator<Item = &str> {
+        let patterns = self.listed.iter().flatten().map(|pattern| pattern.0.as_str());
+        patterns.filter(|pattern| !pattern.starts_with('*'))
+    }
+
     /// Returns whether any rule has a name.
     #[must_use]
     pub fn has_names(&self) -> bool {

@@ -398,12 +398,13 @@ pub fn check<E: From<PolicyError>>(
         });
     }
     verdicts.extend(translation.sides);
+    let denied = separation.is_some() || verdicts.iter().any(|side| side.denied);
     Ok(ConnectionVerdict {
-        denied: separation.is_some() || verdicts.iter().any(|side| side.denied),
+        denied,
         from: name_of(world, source),
         to: name_of(world, destination),
         port: port.to_string(),
-        warnings: interfaces::warnings(world, [source, destination], separation.is_some()),
+        warnings: interfaces::warnings(world, [source, destination], port, denied),
         looked_up: None,
         separation,
         sides: verdicts,

@@ -1,7 +1,7 @@
 //! Snapshot of everything that policy verdicts depend on: documents, containers and nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use std::ops::Range;
@@ -172,11 +172,11 @@ impl World {
         self.documents.reverse();
         self.documents.sort_by(|a, b| a.id.cmp(&b.id));
         self.documents.dedup_by(|a, b| a.id == b.id);
-        for document in &mut self.documents {
-            if let Some(extended) = self.ipv6.and_then(|range| document.denying_implied(range)) {
-                *document = Arc::new(extended);
-            }
-        }
+        let extend = |document: &Arc<Document>| {
+            let extended = document.denying_implied(&|block| self.implied_by(block));
+            extended.map_or_else(|| Arc::clone(document), Arc::new)
+        };
+        self.documents = self.documents.iter().map(extend).collect();
         for document in self.documents.iter().filter(|document| !document.is_policy()) {
             self.namespaces
                 .insert(document.id.name.clone(), document.labels.clone());
@@ -199,6 +199,22 @@ impl World {
             labels.insert(NAME_LABEL.to_owned(), name.clone());
         }
         self
+    }
+
+    /// Returns the other addresses for which a `Deny` of a block holds: the IPv6 addresses that it implies, and if it is the weave
+    /// address of a local container, those of the container's secondary ports.
+    fn implied_by(&self, block: Block) -> Vec<Block> {
+        let mut all = Vec::from_iter(self.ipv6.and_then(|range| block.implied(range)));
+        let address = Ipv6Addr::from(block.start).to_canonical();
+        if block == address.into() && self.holders.contains_key(&address) {
+            let others = self.addresses_beside(address).into_iter();
+            all.extend(
+                others
+                    .filter(|other| self.secondary.contains_key(other))
+                    .map(Block::from),
+            );
+        }
+        all
     }
 
     /// Assigns addresses to a container. `None` stands for a container with unknown labels, and removes the addresses

@@ -1,5 +1,6 @@
-//! Lookups on behalf of a container, for `weave policy check`. They open nothing, and appear in no flow.
+//! Lookups on behalf of a container. They open nothing, and appear in no flow.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -7,30 +8,40 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use weave_names::containers::Asker;
 use weave_names::zone;
-use weave_policy::domains::Resolution;
+use weave_policy::domains::{NameRules, Resolution};
 
 use crate::answer::{Access, Client, ResponseBuilder, Verdict};
 use crate::egress::resolutions;
-use crate::server::{Handle, PORT};
+use crate::server::{Handle, PORT, Shared};
 use crate::shadowing::{self, OutsideNames};
 use crate::upstream::{ServerSource, Upstream};
 use crate::wire::{self, Response, Transport};
 
-impl Handle {
-    /// Returns what a name of the cluster means to the container with the address `client`, in each spelling of the name.
-    #[must_use]
-    pub fn resolve_locally(&self, client: IpAddr, name: &str) -> Vec<Resolution> {
-        let shared = &self.0;
+impl Shared {
+    /// Returns the name in a sandbox's label that stands for the containers which `name` means. Applications know one container
+    /// by several names, such as its service, an alias, and its own name.
+    pub(crate) fn listed_synonym(&self, asker: Asker, rules: &NameRules, name: &str) -> Option<String> {
+        let addresses =
+            |name| BTreeSet::from_iter(self.resolve_locally(asker, name).iter().map(|one| one.address));
+        let meant = Some(addresses(name)).filter(|all| !all.is_empty())?;
+        rules
+            .listed_names()
+            .find(|listed| meant.is_subset(&addresses(listed)))
+            .map(str::to_owned)
+    }
+
+    /// Returns what a name of the cluster means to an asker, in each spelling of the name.
+    fn resolve_locally(&self, asker: Asker, name: &str) -> Vec<Resolution> {
         let mut builder =
-            ResponseBuilder::new(shared.local.clone().beside_docker(), SmallRng::seed_from_u64(0));
+            ResponseBuilder::new(self.local.clone().beside_docker(), SmallRng::seed_from_u64(0));
         let client = Client {
             transport: Transport::Tcp,
             subnet: None,
             access: Access::Full,
-            asker: Asker::Address(client),
+            asker,
         };
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let qualified = format!("{name}.{}", wire::text(&shared.local.domain));
+        let qualified = format!("{name}.{}", wire::text(&self.local.domain));
         let mut all = Vec::new();
         for name in [name, qualified] {
             let Some(encoded) = zone::wire(&name) else {
@@ -41,13 +52,13 @@ impl Handle {
                 let query = wire::query(&encoded, kind, None);
                 let verdict = builder.answer(
                     &query,
-                    &shared.zone.read(),
+                    &self.zone.read(),
                     &OutsideNames::default(),
                     client,
                     &mut out,
                 );
                 if let (Verdict::Local, Some(answer)) = (verdict, Response::read(&out)) {
-                    let spellings = shared.egress.spellings(name.clone());
+                    let spellings = self.egress.spellings(name.clone());
                     all.extend(
                         spellings
                             .iter()
@@ -55,6 +66,22 @@ impl Handle {
                     );
                 }
             }
+        }
+        all
+    }
+}
+
+impl Handle {
+    /// Returns what a name of the cluster means to the container with the address `client`, under each name that its rules may
+    /// have for it.
+    #[must_use]
+    pub fn resolve_locally(&self, client: IpAddr, rules: &NameRules, name: &str) -> Vec<Resolution> {
+        let mut all = self.0.resolve_locally(Asker::Address(client), name);
+        if let Some(listed) = self.0.listed_synonym(Asker::Address(client), rules, name) {
+            all.extend(all.clone().into_iter().map(|one| Resolution {
+                name: listed.clone(),
+                ..one
+            }));
         }
         all
     }

@@ -56,6 +56,8 @@ pub(crate) enum Restriction {
 pub(crate) struct Restricted {
     address: IpAddr,
     pub(crate) rules: Arc<NameRules>,
+    /// Listed name for the same containers as the unlisted name of the query.
+    pub(crate) synonym: Option<String>,
 }
 
 /// State that all servers of a host share.
@@ -101,7 +103,11 @@ impl Egress {
         match clients.get(&address).cloned() {
             None => Restriction::None,
             Some(None) => Restriction::Unknown,
-            Some(Some(rules)) => Restriction::Rules(Restricted { address, rules }),
+            Some(Some(rules)) => Restriction::Rules(Restricted {
+                address,
+                rules,
+                synonym: None,
+            }),
         }
     }
 
@@ -120,9 +126,10 @@ impl Egress {
     /// The response, if the name is not listed. NXDOMAIN lets a resolver go on with its search list.
     pub(crate) fn screen(
         &self,
-        client: &Restricted,
+        client: &mut Restricted,
         search: &[String],
         message: &[u8],
+        find_synonym: impl FnOnce(&NameRules, &str) -> Option<String>,
     ) -> Result<Vec<u8>, Vec<u8>> {
         let query = Query::read(message)
             .ok()
@@ -141,7 +148,10 @@ impl Egress {
                 .iter()
                 .any(|name| client.rules.may_resolve(name))
         };
-        if is_listed(&name) {
+        if !is_listed(&name) {
+            client.synonym = find_synonym(&client.rules, &name);
+        }
+        if is_listed(&name) || client.synonym.is_some() {
             let mut plain = wire::query(question.name, question.kind, udp_size);
             plain.splice(..2, header.id.to_be_bytes());
             return Ok(plain);
@@ -174,6 +184,7 @@ impl Egress {
         let names = self
             .spellings(name)
             .into_iter()
+            .chain(client.synonym.clone())
             .filter(|name| client.rules.has(name));
         let resolved = Vec::from_iter(names.flat_map(|name| resolutions(&name, &answer, verdict)));
         if resolved.is_empty() {

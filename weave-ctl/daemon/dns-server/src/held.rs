@@ -8,12 +8,12 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use tokio::time::{Instant, sleep};
 
-use super::answer::{ResponseBuilder, Verdict, put_servfail};
+use super::answer::{ResponseBuilder, Verdict, put_error, put_servfail};
 use super::egress::Restriction;
 use super::server::Shared;
 use super::shadowing::OutsideNames;
 use super::tcp::resolve_upstream;
-use crate::wire::Transport;
+use crate::wire::{Transport, rcode};
 
 /// Maximum number of held UDP queries of one server. Further ones are dropped, and their clients repeat them.
 pub(crate) const MAX_HELD: usize = 1024;
@@ -44,7 +44,7 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
                 .client(request.transport, request.from, request.to),
         );
         let restriction = shared.egress.restriction(&shared.zone.read(), client.asker);
-        let restricted = match restriction {
+        let mut restricted = match restriction {
             Restriction::None => None,
             Restriction::Rules(restricted) => Some(restricted),
             Restriction::Unknown => {
@@ -54,9 +54,13 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
         };
         let mut outside = &*shared.outside;
         let unchecked = OutsideNames::default();
-        if let Some(sandbox) = restricted.as_ref().filter(|client| client.rules.is_sandbox()) {
+        if let Some(sandbox) = restricted.as_mut().filter(|client| client.rules.is_sandbox()) {
             let search = outside.search_list(&shared.zone.read(), client.asker);
-            match shared.egress.screen(sandbox, &search.domains, &request.message) {
+            let find_synonym = |rules: &_, name: &str| shared.listed_synonym(client.asker, rules, name);
+            match shared
+                .egress
+                .screen(sandbox, &search.domains, &request.message, find_synonym)
+            {
                 Ok(question) => request.message = question,
                 Err(response) => {
                     shared.counters.count(Verdict::Refused);
@@ -83,6 +87,11 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
                     .check(std::mem::take(&mut builder.unchecked), upstream)
                     .await;
                 continue;
+            }
+            // An unlisted name never leaves the host, whatever the type of the query.
+            Verdict::Forward if restricted.as_ref().is_some_and(|client| client.synonym.is_some()) => {
+                out.clear();
+                put_error(&request.message, rcode::NXDOMAIN, &mut out);
             }
             Verdict::Forward => out = resolve_upstream(shared, upstream, client.asker, request.clone()).await,
             _ => {}

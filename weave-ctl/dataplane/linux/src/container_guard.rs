@@ -54,8 +54,9 @@ const POSTROUTING: Chain = Chain {
 pub struct Guard {
     /// Indices of the interfaces that may carry packets besides weave's own; `None` for all.
     pub interfaces: Option<BTreeSet<u32>>,
-    /// Whether Docker's DNS server gets no queries. Those that are redirected to WeaveDNS are not affected.
-    pub blocks_docker_dns: bool,
+    /// Whether unknown interfaces of any name are closed, and Docker's DNS server gets no queries. Those that are redirected to
+    /// WeaveDNS are not affected.
+    pub is_sandbox: bool,
 }
 
 impl Guard {
@@ -85,9 +86,13 @@ impl Guard {
             let hook = nested(4, &[number(1, chain.hook), number(2, 0)]);
             let attributes = [text(1, TABLE), text(3, chain.name), hook, text(7, "filter")];
             all.push(command(kernel::NEW_CHAIN, libc::NLM_F_CREATE, &attributes));
-            all.extend(self.interfaces.as_ref().map(|known| chain.drop_unknown(known)));
+            all.extend(
+                self.interfaces
+                    .as_ref()
+                    .map(|known| chain.drop_unknown(known, self.is_sandbox)),
+            );
         }
-        if self.blocks_docker_dns {
+        if self.is_sandbox {
             all.push(PREROUTING.drop_if(vec![
                 meta(META_FAMILY),
                 compare(EQUAL, &[kernel::IPV4]),
@@ -102,7 +107,7 @@ impl Guard {
 }
 
 impl Chain {
-    fn drop_unknown(&self, known: &BTreeSet<u32>) -> Vec<u8> {
+    fn drop_unknown(&self, known: &BTreeSet<u32>, is_sandbox: bool) -> Vec<u8> {
         let mut conditions = vec![meta(self.interface_index)];
         conditions.extend(
             known
@@ -112,7 +117,12 @@ impl Chain {
         );
         conditions.extend([
             meta(self.interface_name),
-            compare(EQUAL, RUNTIME_PREFIX.as_bytes()),
+            // Other containers may make interfaces of their own, such as tunnels.
+            if is_sandbox {
+                compare(NOT_EQUAL, b"lo\0")
+            } else {
+                compare(EQUAL, RUNTIME_PREFIX.as_bytes())
+            },
             meta(self.interface_name),
             compare(NOT_EQUAL, plugin_pair::GUEST_PREFIX.as_bytes()),
         ]);

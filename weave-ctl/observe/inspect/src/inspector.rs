@@ -1,6 +1,7 @@
 //! Asks all hosts, and answers their questions (control.md 9.1).
 
 mod check;
+mod lookup;
 
 use std::collections::HashMap;
 use std::net::IpAddr;

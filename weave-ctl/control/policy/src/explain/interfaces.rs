@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use super::name_of;
+use crate::workload::Port;
 use crate::world::World;
 
 /// Bridge of the `eth0` that Docker adds for the way out. Its containers can't reach each other over it.
@@ -31,7 +32,12 @@ pub(super) fn shared_bridge(world: &World, ends: [IpAddr; 2]) -> Option<&str> {
 }
 
 /// Returns the reasons why packets may fare differently from the verdict on a connection.
-pub(super) fn warnings(world: &World, [source, destination]: [IpAddr; 2], is_separated: bool) -> Vec<String> {
+pub(super) fn warnings(
+    world: &World,
+    [source, destination]: [IpAddr; 2],
+    port: Port,
+    is_denied: bool,
+) -> Vec<String> {
     let mut warnings = Vec::new();
     for end in [source, destination] {
         let own = world.addresses_beside(end);
@@ -52,14 +58,15 @@ pub(super) fn warnings(world: &World, [source, destination]: [IpAddr; 2], is_sep
             "{destination} is not a weave address, and Docker's firewall normally blocks this client from it"
         ));
     }
-    if is_separated {
+    if is_denied && !world.secondary.contains_key(&destination) {
         for target in secondary_addresses(world, destination) {
             if let Some(bridge) = secondary_addresses(world, source)
                 .into_iter()
+                .filter(|own| own.is_ipv4() == target.is_ipv4() && world.allows(*own, target, port))
                 .find_map(|own| open_bridge([own, target]))
             {
                 warnings.push(format!(
-                    "both containers are also on the bridge {bridge}: check {target} too"
+                    "both containers are also on the bridge {bridge}, where a connection to {target} is allowed"
                 ));
             }
         }

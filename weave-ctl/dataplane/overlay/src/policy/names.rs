@@ -306,7 +306,8 @@ impl Names {
         self.names.replace(BTreeMap::new(), |_| true)
     }
 
-    /// Closes the expired addresses of a port that are not in use. A port that is almost full also loses those that were
+    /// Closes the expired addresses of a port that are not in use, and that a later answer has replaced: nginx and others look a
+    /// name up only once. A port that is almost full also loses those that were
     /// resolved longest ago, the ones in use last.
     ///
     /// # Errors
@@ -332,8 +333,14 @@ impl Names {
         } else {
             entries.len() - entries.len() * HALF_FULL / size
         };
+        let question = |key: &NameKey| (key.name, ip_of(key).is_ipv4());
+        let mut latest = BTreeMap::new();
+        for (key, entry) in &entries {
+            let time = latest.entry(question(key)).or_default();
+            *time = entry.resolved_s.max(*time);
+        }
         for (rank, (key, mut entry)) in entries.into_iter().enumerate() {
-            if used.contains_key(&ip_of(&key)) {
+            if used.contains_key(&ip_of(&key)) || latest.get(&question(&key)) == Some(&entry.resolved_s) {
                 entry.expires_s = entry.expires_s.max(now + GRACE_S);
             }
             let stays = rank >= excess && entry.expires_s >= now;

@@ -59,7 +59,7 @@ impl Guards {
             let Some(container) = container else { continue };
             match entry.guard.replace(&container.ns).await {
                 Ok(()) => {}
-                Err(error) if entry.guard.blocks_docker_dns => {
+                Err(error) if entry.guard.is_sandbox => {
                     failed.insert(entry.port, error.to_string());
                     continue;
                 }
@@ -99,7 +99,7 @@ impl Guards {
             }
             let guard = Guard {
                 interfaces: Some(open),
-                blocks_docker_dns: is_sandbox,
+                is_sandbox,
             };
             wanted.insert(nsid, Some(Entry { port: ifindex, guard }));
         }

@@ -2,25 +2,18 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use futures_util::future::OptionFuture;
-
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict, Side};
 use weave_linux::underlay;
 use weave_node::policy::PolicyView;
 use weave_node::{Detail, RequestError};
-use weave_policy::domains::{NameRules, Resolution};
+
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_policy::{PolicyError, explain, sandbox};
-use weave_types::hostname::Hostname;
 
+use super::lookup::name_rules;
 use super::{Inspector, TIMEOUT, defuse};
 use crate::messages::{Outcome, Probe, Request, RunProbe, Test};
-use crate::probe::{self, Resolver};
-
-/// Maximum number of [`CheckConnection::names`] that are looked up.
-const MAX_NAMES: usize = 64;
-const OTHER_DNS: &str = "a rule has this name, but the container does not ask WeaveDNS: start it with --net=weave, or with $(weave dns-args)";
 
 impl Inspector {
     /// Says whether a connection is allowed, and why.
@@ -75,101 +68,29 @@ impl Inspector {
         mut world: World,
         request: CheckConnection,
     ) -> Result<ConnectionVerdict, RequestError> {
-        let CheckConnection {
-            from,
-            to,
-            names,
-            port,
-        } = &request;
-        let port = Port::from(*port);
-        let sources = explain::addresses(&world, from).map_err(RequestError::bad)?;
+        let port = Port::from(request.port);
+        let sources = explain::addresses(&world, &request.from).map_err(RequestError::bad)?;
         let source = *sources
             .first()
-            .ok_or_else(|| RequestError::bad(PolicyError::NoContainer(from.clone())))?;
-        let rules = name_rules(&world, source);
-        let name = names
-            .first()
-            .unwrap_or(to)
-            .trim_end_matches('.')
-            .to_ascii_lowercase();
-        let targets = explain::addresses(&world, to);
-        let resolver = OptionFuture::from(
-            (targets.is_err() || rules.has_names()).then(|| self.resolver_of(&world, source)),
-        )
-        .await
-        .flatten();
-        let fixed = resolver.as_ref().and_then(|own| own.fixed_address(&name));
-        let local = Vec::from_iter(
-            self.0
-                .dns
-                .iter()
-                .flat_map(|dns| dns.resolve_locally(source, &name)),
-        );
-        let is_listed = rules.may_resolve(&name) || local.iter().any(|one| rules.may_resolve(&one.name));
-        // Any other single label is a mistyped container.
-        let may_resolve =
-            to.contains('.') && to.parse::<Hostname>().is_ok() || fixed.is_some() || !local.is_empty();
-        let is_domain = matches!(targets, Err(PolicyError::NoContainer(_))) && may_resolve;
-        let (target, mut resolutions) = match targets {
-            Ok(targets) => (
-                to.clone(),
-                self.local_resolutions(source, names.iter().chain([to]), &targets),
-            ),
-            Err(error) if !is_domain => return Err(RequestError::bad(error)),
-            Err(_) if let Some(address) = fixed => (address.to_string(), Vec::new()),
-            Err(_) if !is_listed => return Ok(unlisted(&world, source, name, port)),
-            Err(_) if let Some(first) = local.first() => (first.address.to_string(), local.clone()),
-            Err(unknown) => {
-                let found = self.resolve(source, &name).await;
-                let resolution = found.ok_or_else(|| {
-                    RequestError::bad(format!("{unknown}; DNS has no address for it either"))
-                })?;
-                (resolution.address.to_string(), vec![resolution])
-            }
+            .ok_or_else(|| RequestError::bad(PolicyError::NoContainer(request.from.clone())))?;
+        let lookup = self.look_up(&world, source, &request).await?;
+        let Some(target) = &lookup.target else {
+            return Ok(unlisted(&world, source, lookup.name, port));
         };
-
-        resolutions.retain(|resolution| rules.has(&resolution.name));
-        let mut hint = match target.parse() {
-            Ok(address) if resolutions.iter().all(|resolution| !resolution.is_local) => world
-                .private_address_hint(
-                    source,
-                    &Resolution {
-                        address,
-                        name: name.clone(),
-                        is_local: false,
-                    },
-                    port,
-                ),
-            _ => None,
-        };
-        if !resolutions.is_empty() && !self.is_asked_by(&world, resolver.as_ref()) {
-            resolutions.clear();
-            hint = Some(OTHER_DNS.to_owned());
-        }
 
         let kernel = self.0.host.policy();
         kernel.add_resolutions(&mut world).await;
-        for resolution in &resolutions {
+        for resolution in &lookup.resolutions {
             world.assume_resolution(source, resolution);
         }
-        let question = (from.as_str(), target.as_str(), port);
+        let question = (request.from.as_str(), target.as_str(), port);
         let mut verdict = kernel
             .check(&world, &self.0.node.networks(), question, &(self.0.forwarded)())
             .await?;
-        if let Some(side) = verdict.sides.first_mut().filter(|side| side.denied) {
-            side.near_miss = hint.or(side.near_miss.take());
+        if *target != request.to {
+            verdict.to = format!("{} ({})", lookup.name, verdict.to);
         }
-        if is_domain {
-            verdict.to = format!("{name} ({})", verdict.to);
-        }
-        verdict.looked_up = resolutions.first().map(|resolution| resolution.name.clone());
-        if !verdict.denied && !local.is_empty() && !is_listed {
-            verdict.warnings.push(format!(
-                "{} may reach {}, but its label does not list the name {name}",
-                verdict.from, verdict.to
-            ));
-            verdict.looked_up = Some(name);
-        }
+        lookup.annotate(&mut verdict);
         if !verdict.denied
             && let Ok(target) = target.parse()
         {
@@ -244,58 +165,6 @@ impl Inspector {
         }
         Ok(())
     }
-
-    /// Returns the settings of a container on this host. A namespace without a process has none.
-    async fn resolver_of(&self, world: &World, address: IpAddr) -> Option<Resolver> {
-        let container = probe::container_at(self.0.host.netlink(), world, address)
-            .await
-            .ok()?;
-        container.pid?;
-        Resolver::of(Some(container)).await.ok()
-    }
-
-    /// Returns whether WeaveDNS gets the queries of a container, as far as its settings are known.
-    fn is_asked_by(&self, world: &World, resolver: Option<&Resolver>) -> bool {
-        // WeaveDNS answers in place of Docker's server, which is on the loopback interface.
-        let is_ours =
-            |server: &SocketAddr| server.ip().is_loopback() || world.exempt.contains_key(&server.ip());
-        self.0.dns.is_some() && resolver.is_none_or(|resolver| resolver.servers.iter().any(is_ours))
-    }
-
-    /// Returns the lookups in WeaveDNS that would lead a container from one of `names` to one of `targets`.
-    fn local_resolutions<'a>(
-        &self,
-        source: IpAddr,
-        names: impl Iterator<Item = &'a String>,
-        targets: &[IpAddr],
-    ) -> Vec<Resolution> {
-        let Some(dns) = &self.0.dns else { return Vec::new() };
-        let all = names
-            .take(MAX_NAMES)
-            .flat_map(|name| dns.resolve_locally(source, name));
-        all.filter(|resolution| targets.contains(&resolution.address))
-            .collect()
-    }
-
-    /// Returns one address of an outside name.
-    async fn resolve(&self, source: IpAddr, name: &str) -> Option<Resolution> {
-        let address = match &self.0.dns {
-            Some(dns) => dns.resolve_outside(source, name).await?,
-            None => tokio::net::lookup_host((name, 0)).await.ok()?.min()?.ip(),
-        };
-        Some(Resolution {
-            address,
-            name: name.to_owned(),
-            is_local: false,
-        })
-    }
-}
-
-fn name_rules(world: &World, source: IpAddr) -> NameRules {
-    world
-        .workload(source)
-        .and_then(|workload| world.name_rules(workload))
-        .unwrap_or_default()
 }
 
 /// Corrects which ends run elsewhere in the verdict of another host.

@@ -16,6 +16,8 @@ use super::Counted;
 use crate::messages::{End, FlowAggregate, Kind};
 
 const NO_RULE: &str = "no rule denies it now; the policy has changed, or one end had just started and its labels were not known yet";
+const EXPIRED: &str =
+    "no rule denies its name now; the policy has changed, or the client has used an address that has expired";
 
 /// Everything that gives addresses their names.
 pub(super) struct Naming<'a> {
@@ -113,6 +115,7 @@ impl Naming<'_> {
         let is_dropped = is_judged_by_host && why.is_some() && !is_audit && counted.counts.accepted == 0;
         let (rule, near_miss) = match why {
             Some(ruling) => (Some(ruling.reason), ruling.near_miss),
+            None if counted.is_denied() && !counted.names.is_empty() => (Some(EXPIRED.to_owned()), None),
             None => (counted.is_denied().then(|| NO_RULE.to_owned()), None),
         };
         let (from, to) = if counted.is_at_client() {

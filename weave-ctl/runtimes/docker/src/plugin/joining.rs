@@ -165,7 +165,7 @@ async fn guard(sandbox: &str) -> Result<()> {
     let open = move || Netns::open_below(Path::new(HOST_ROOT), &sandbox);
     let guard = |interfaces| Guard {
         interfaces,
-        blocks_docker_dns: true,
+        is_sandbox: true,
     };
     if let Ok(ns) = open() {
         return Ok(guard(Some(BTreeSet::new())).create(&ns).await?);
