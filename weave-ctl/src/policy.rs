@@ -345,6 +345,7 @@ mod tests {
     #[test]
     fn equal_verdicts_are_printed_once() {
         let verdicts = [false, true, false].map(|denied| ConnectionVerdict {
+            looked_up: None,
             denied,
             from: "web".to_owned(),
             to: "db".to_owned(),

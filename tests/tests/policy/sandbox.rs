@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use socket2::SockRef;
+use weave_tests::echo::Server;
 use weave_tests::engine::{GATEWAY, need};
 use weave_tests::lab::netns;
 use weave_tests::name_server::query;
@@ -76,6 +77,10 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
         let lasting = reach(&sandbox.netns, &format!("{SITE}:443"))?;
         site.engine.weave(&["stop"])?.ok()?;
         ask_everywhere(&site, &sandbox.netns, "secret.other.example")?;
+        // Without the module nft_socket, weave keeps port 53 itself.
+        if let Ok(_other_dns) = Server::start(host.netns(), 53, "server") {
+            check_closed(&sandbox.netns, &[&format!("{GATEWAY}:53")])?;
+        }
         check_closed(&sandbox.netns, &[&format!("{OTHER}:443")])?;
         lasting.request()?;
         site.launch()?;

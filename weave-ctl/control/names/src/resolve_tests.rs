@@ -67,6 +67,8 @@ fn zone() -> Zone {
         ("default", "d", "0.9"),
     ] {
         let interface = Container {
+            nameservers: Vec::new(),
+            search: None,
             id: id.to_owned(),
             scope: Scope::of("shop"),
             attached: vec![ip(end)],

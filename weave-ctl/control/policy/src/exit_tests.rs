@@ -8,7 +8,7 @@ use crate::domains::Resolution;
 use crate::published::{self, PublishedPort};
 use crate::workload::Workload;
 use crate::world::{Holder, World};
-use crate::{sandbox, yaml};
+use crate::{Direction, explain, sandbox, yaml};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -66,7 +66,13 @@ fn every_form_of_an_entry_opens_only_what_it_names() {
             },
         );
         assert_eq!(
-            world.allows(ip(OWN), ip(address), port.parse().unwrap()),
+            explain::objection(
+                &world,
+                Direction::Egress,
+                [OWN, address].map(ip),
+                port.parse().unwrap()
+            )
+            .is_none(),
             is_allowed,
             "{entry}: {name} {address} {port}"
         );

@@ -14,7 +14,7 @@ use crate::block::Block;
 use crate::document::{Peer, Tier, join};
 use crate::netfilter::family;
 use crate::rules::{Decision, RuleSet};
-use crate::workload::{Port, Workload};
+use crate::workload::Port;
 use crate::world::{Remote, World};
 
 /// Port of a container at an address of its host (`docker run --publish`).
@@ -45,11 +45,7 @@ impl World {
         let Some(workload) = self.workload(client) else {
             return false;
         };
-        let unconfined = Workload {
-            egress: None,
-            ..workload.clone()
-        };
-        let set = RuleSet::for_forwarding(self, &unconfined, Direction::Egress);
+        let set = RuleSet::for_forwarding(self, workload, Direction::Egress);
         matches!(set.decide_for(&self.remote(server), port), Decision::Denied(at) if set.rules[at].rule.tier == Tier::Admin)
     }
 }

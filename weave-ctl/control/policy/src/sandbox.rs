@@ -6,12 +6,14 @@
 
 use std::net::IpAddr;
 
-use weave_common::policy::{ICMP, ICMPV6};
+use weave_common::policy::{ICMP, ICMPV6, UDP};
 
-use crate::PolicyError;
 use crate::block::Block;
 use crate::document::{Action, Document, DocumentKind, Peer, Ports, Rule, Tier};
+use crate::rules::{Decision, RuleSet};
 use crate::workload::{Port, Workload};
+use crate::world::{Exemption, Remote, World};
+use crate::{Direction, PolicyError};
 
 /// Key of the label.
 pub const LABEL: &str = "weave.egress";
@@ -33,6 +35,54 @@ pub fn refusal(sandbox: Option<&Workload>) -> String {
 /// The first entry that is malformed, with the reason.
 pub fn check(value: &str) -> Result<(), PolicyError> {
     entries(value).map(drop)
+}
+
+/// Returns a chain of an `inet` table that keeps sandboxes from a DNS server which takes the place of WeaveDNS; `None` if none
+/// needs it. The daemon notices such a server only later, if it runs at all.
+#[must_use]
+pub fn chain(world: &World) -> Option<String> {
+    let redirected = world
+        .exempt
+        .iter()
+        .filter(|(ip, kind)| **kind == Exemption::RedirectedDns && !ip.is_loopback());
+    let mut pairs = Vec::new();
+    for port in world.ports.values() {
+        let Some(sandbox) = port
+            .workload
+            .as_deref()
+            .filter(|workload| workload.egress.is_some())
+        else {
+            continue;
+        };
+        let rules = RuleSet::new(world, sandbox, Direction::Egress);
+        for (server, _) in redirected.clone() {
+            let other = Remote {
+                exemption: None,
+                ..world.remote(*server)
+            };
+            if let Decision::Denied(_) = rules.decide_for(
+                &other,
+                Port {
+                    protocol: UDP,
+                    number: 53,
+                },
+            ) {
+                pairs.extend(
+                    port.addresses
+                        .iter()
+                        .filter(|own| own.is_ipv4())
+                        .map(|own| format!("{own} . {server}")),
+                );
+            }
+        }
+    }
+    // Queries for WeaveDNS have got another port at priority 1000.
+    let chain = format!(
+        "chain other_dns {{\ntype filter hook input priority 1001; policy accept;\n\
+         meta l4proto {{ tcp, udp }} th dport 53 ip saddr . ip daddr {{ {} }} counter drop\n}}\n",
+        pairs.join(", ")
+    );
+    (!pairs.is_empty()).then_some(chain)
 }
 
 /// Returns a value in the form that is gossiped: printable, and of a limited length. A malformed value stays malformed.

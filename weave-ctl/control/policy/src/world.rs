@@ -71,6 +71,8 @@ pub struct World {
 pub enum Exemption {
     /// WeaveDNS answers at port 53.
     Dns,
+    /// The firewall brings the queries for port 53 to WeaveDNS, as long as no other server has that port.
+    RedirectedDns,
     /// IPVS translates the address of a Service, and the result is judged.
     VirtualServer,
 }
@@ -83,7 +85,7 @@ impl Exemption {
             protocol_port(UDP, 53)..protocol_port(UDP, 54),
         ];
         match self {
-            Self::Dns => &DNS,
+            Self::Dns | Self::RedirectedDns => &DNS,
             Self::VirtualServer => &[ALL_PORTS],
         }
     }

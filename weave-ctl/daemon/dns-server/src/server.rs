@@ -347,6 +347,14 @@ impl Handle {
         self.answers_at(ip)
     }
 
+    /// Returns whether the server gets the queries for port 53 of this address at another port.
+    #[must_use]
+    pub fn is_redirected_at(&self, ip: Ipv4Addr) -> bool {
+        self.addresses()
+            .into_iter()
+            .any(|address| *address.ip() == ip && self.0.listen.redirects_to(address))
+    }
+
     /// Sets the clients that have egress rules.
     pub fn set_restricted(&self, clients: RestrictedClients) {
         let before = self.0.egress.sandboxes();

@@ -478,7 +478,12 @@ impl Worker {
             if let (IpAddr::V4(ip), Some(dns)) = (address, &self.dns)
                 && dns.serves_containers_at(*ip)
             {
-                exemptions.insert(*address, Exemption::Dns);
+                let exemption = if dns.is_redirected_at(*ip) {
+                    Exemption::RedirectedDns
+                } else {
+                    Exemption::Dns
+                };
+                exemptions.insert(*address, exemption);
             }
         }
         self.host

@@ -78,6 +78,7 @@ function services() {
     one.sub = one.others.has(one.name) ? 'domain' : one.others.size > 1 ? `${one.others.size} of them` : [...one.others][0]
       ?? (one.members.length > 1 ? `${one.members.length} on ${count(hosts.size, 'host')}` : hosts.size ? `on ${[...hosts][0]}` : 'has ended');
     if (published.length) one.sub += published.length > 1 ? ' · published' : ` · port ${published[0].match(/(\d+)->/)?.[1]}`;
+    one.hasEnded = !one.members.length && !one.others.size;
     one.words = [...one.others, ...published, ...networksOf(one.members), ...one.members.flatMap(member => [member.name, member.host, ...member.addresses])].join(' ');
     one.details = panel => {
       if (published.length) row(panel, '', 'Published', published.slice(0, 50).join(', '));
@@ -290,7 +291,7 @@ function draw() {
     [edge, edge.from, edge.to].forEach(one => lit.add(one));
   }
   const isDimmed = !item?.from || graph.nodes.size > 12;
-  const classes = one => [one.tone, one.isQuiet && 'quiet', one === item && 'chosen', lit && (lit.has(one) ? 'near' : isDimmed && 'dim')].filter(Boolean).join(' ');
+  const classes = one => [one.tone, one.hasEnded && 'ended', one.isQuiet && 'quiet', one === item && 'chosen', lit && (lit.has(one) ? 'near' : isDimmed && 'dim')].filter(Boolean).join(' ');
   const clickable = (parent, kind, one) => {
     const element = make(parent, 'g', { class: `${kind} ${classes(one)}`, role: 'button', 'data-id': one.id, 'aria-label': one.title });
     if (kind === 'node' || one.isProblem) element.setAttribute('tabindex', 0);

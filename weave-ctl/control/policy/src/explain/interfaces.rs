@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use super::name_of;
+use super::{later_objection, name_of, objection};
+use crate::Direction;
 use crate::workload::Port;
 use crate::world::World;
 
@@ -29,6 +30,14 @@ pub(super) fn shared_bridge(world: &World, ends: [IpAddr; 2]) -> Option<&str> {
     };
     let [first, second] = ends.map(bridge_of);
     first.filter(|_| first == second)
+}
+
+fn is_allowed(world: &World, ends: [IpAddr; 2], port: Port) -> bool {
+    let objections = [
+        objection(world, Direction::Egress, ends, port),
+        later_objection(world, ends, port),
+    ];
+    objections.iter().flatten().all(super::Ruling::is_audit)
 }
 
 /// Returns the reasons why packets may fare differently from the verdict on a connection.
@@ -62,7 +71,7 @@ pub(super) fn warnings(
         for target in secondary_addresses(world, destination) {
             if let Some(bridge) = secondary_addresses(world, source)
                 .into_iter()
-                .filter(|own| own.is_ipv4() == target.is_ipv4() && world.allows(*own, target, port))
+                .filter(|own| own.is_ipv4() == target.is_ipv4() && is_allowed(world, [*own, target], port))
                 .find_map(|own| open_bridge([own, target]))
             {
                 warnings.push(format!(

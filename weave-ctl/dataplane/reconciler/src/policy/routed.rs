@@ -5,7 +5,7 @@ use weave_linux::firewall::policy_table;
 use weave_linux::{NetError, Netns};
 use weave_policy::kubernetes::node_ports;
 use weave_policy::world::World;
-use weave_policy::{netfilter, published};
+use weave_policy::{netfilter, published, sandbox};
 
 /// Table of nftables as it is installed.
 #[derive(Default)]
@@ -41,6 +41,7 @@ impl RoutedRules {
             [
                 bridge.and_then(|bridge| write(world, bridge)),
                 published::chains(world),
+                sandbox::chain(world),
             ]
         });
         let chains = parts
