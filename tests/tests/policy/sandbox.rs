@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use socket2::SockRef;
 use weave_tests::echo::Server;
-use weave_tests::engine::{GATEWAY, need};
+use weave_tests::engine::{Engine, GATEWAY, need};
 use weave_tests::lab::netns;
 use weave_tests::name_server::query;
 use weave_tests::policy::{apply, deny_egress, network_policy, report};
@@ -77,10 +77,6 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
         let lasting = reach(&sandbox.netns, &format!("{SITE}:443"))?;
         site.engine.weave(&["stop"])?.ok()?;
         ask_everywhere(&site, &sandbox.netns, "secret.other.example")?;
-        // Without the module nft_socket, weave keeps port 53 itself.
-        if let Ok(_other_dns) = Server::start(host.netns(), 53, "server") {
-            check_closed(&sandbox.netns, &[&format!("{GATEWAY}:53")])?;
-        }
         check_closed(&sandbox.netns, &[&format!("{OTHER}:443")])?;
         lasting.request()?;
         site.launch()?;
@@ -230,5 +226,32 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
         engine.weave(&["stop"])?.ok()?;
         engine.sh("docker network connect odd proxied")?;
         check_closed(&engine.netns_of("proxied")?, &[&format!("{}:80", site.address_of("plain", "odd")?)])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_sandbox_does_not_reach_a_server_that_takes_port_53_of_its_host() {
+    plan(0).test("pol-port53", |lab| {
+        let engine = Engine::start(lab.host(1)?)?;
+        let host = engine.host();
+        engine.weave(&["init", "--no-restart"])?.ok()?;
+        engine.run("db", "weave")?;
+        engine.run_with(
+            "box",
+            &[
+                "--name=box",
+                "--label=weave.egress=db",
+                &format!("--dns={GATEWAY}"),
+            ],
+        )?;
+        engine.attach("box")?;
+        engine.wait_ping("box", "db.weave.local")?;
+
+        engine.weave(&["stop"])?.ok()?;
+        let _server = Server::start(host.netns(), 53, "server")?;
+        let port_53 = format!("{GATEWAY}:53");
+        reach(&engine.netns_of("db")?, &port_53)?;
+        check_closed(&engine.netns_of("box")?, &[&port_53])
     });
 }
