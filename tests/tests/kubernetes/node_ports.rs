@@ -140,6 +140,27 @@ pub(super) fn check_real_senders(cluster: &Cluster, web: &Pod, clients: &[Pod]) 
         )?;
         site.expect(|node, _| node == 1)
     })?;
+    step("a Service without a selector has unknown backends", || {
+        let port = NODE_PORT + 7;
+        let metadata = json!({"name": "manual", "labels": {"kubernetes.io/service-name": "manual"}});
+        let spec = json!({"type": "NodePort", "ports": [{"port": PORT, "nodePort": port}]});
+        let address = cluster.get("pod/web")?["status"]["podIP"].clone();
+        cluster.apply(&[
+            json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}),
+            json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "metadata": metadata, "addressType": "IPv4",
+                "ports": [{"name": "", "port": PORT}], "endpoints": [{"addresses": [address]}]}),
+        ])?;
+        apply(json!({"subject": named(&["c1"]), "egress": [{"action": "Deny", "to": [named(&["c3"])]}]}))?;
+        let to = SocketAddr::new(third.address(), port);
+        reach(&clients[1].netns, to, web)?;
+        eventually("the closed port", || {
+            ensure!(
+                request_tcp(&clients[0].netns, to, ATTEMPT).is_err(),
+                "c1 reaches {to}"
+            );
+            Ok(())
+        })
+    })?;
     step("a Deny of another pod closes only unknown NodePorts", || {
         apply(
             json!({"subject": named(&["c1", "web"]), "egress": [{"action": "Deny", "to": [named(&["c3"])]}]}),

@@ -327,6 +327,8 @@ impl Cluster {
                     backends: backends(&slices, name, |slice| &slice.ready),
                     unready: backends(&slices, name, |slice| &slice.unready),
                     is_local: service.is_local,
+                    namespace: namespace.clone(),
+                    is_manual: service.is_manual,
                 }));
             }
         }
@@ -352,6 +354,8 @@ impl Cluster {
                     backends: pod.addresses.iter().map(backend).collect(),
                     unready: Vec::new(),
                     is_local: true,
+                    namespace: pod.workload.namespace.clone(),
+                    is_manual: false,
                 });
             }
         }

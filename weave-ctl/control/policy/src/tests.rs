@@ -313,7 +313,7 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
     let spec = json!({"tier": "Baseline", "priority": 1, "subject": app("db"), "ingress": [rule]});
     let node = json!({"metadata": {"name": "n"}, "status": {"addresses": [{"address": "192.168.0.2"}]}});
     let metadata = json!({"namespace": "y", "name": "s", "labels": {"kubernetes.io/service-name": "s"}});
-    let service = json!({"metadata": metadata, "spec": {"ports": [{"port": 80, "nodePort": 2000}]}});
+    let service = json!({"metadata": metadata, "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "nodePort": 2000}]}});
     let mut cluster = cluster_with(&[
         (
             Kind::ClusterNetworkPolicy,

@@ -348,10 +348,17 @@ pub enum Kind {
     Outside,
 }
 
+/// Returns whether a label has the name of a CronJob's Job, which ends in its scheduled time in minutes.
+fn names_one_run(key: &str, value: &str) -> bool {
+    let is_time = |(_, time): (_, &str)| time.len() >= 8 && time.parse::<u64>().is_ok();
+    key.ends_with("job-name") && value.rsplit_once('-').is_some_and(is_time)
+}
+
 impl End {
     pub(crate) fn of(workload: &Workload) -> Self {
         let mut selector = workload.labels.clone();
         selector.retain(|_, value| !["", "*"].contains(&value.as_str()));
+        selector.retain(|key, value| !names_one_run(key, value));
         let mut labels = selector.clone();
         let naming = SERVICE_LABELS.into_iter().find(|key| selector.contains_key(*key));
         selector.retain(|key, _| match naming {

@@ -69,7 +69,11 @@ impl ClusterView {
             }
             for backend in backends {
                 let one = self.redirected(directory, &aggregate, backend);
-                translated.insert((one.key(), aggregate.key()), one);
+                if is_own_backend(directory, &aggregate, &one.to) {
+                    translated.insert((one.key(), aggregate.key()), one);
+                } else {
+                    warnings.insert(format!("{aggregate} leads into another namespace, where only the pods that have answered it are allowed"));
+                }
             }
         }
         // A backend has also counted what `weave ping` has sent to its Service.
@@ -97,7 +101,9 @@ impl ClusterView {
             from: node_or_address(directory, aggregate.to.clone()),
             ..self.redirected(directory, aggregate, backend)
         };
-        node_port.backends.iter().map(onward).collect()
+        let all = node_port.backends.iter().map(onward);
+        all.filter(|one| is_own_backend(directory, aggregate, &one.to))
+            .collect()
     }
 
     /// Returns an aggregate with a backend as its server.
@@ -164,6 +170,18 @@ fn node_port<'a>(directory: &'a Directory, aggregate: &FlowAggregate) -> Option<
     directory
         .node_ports_at(aggregate.to.address?, aggregate.port)
         .next()
+}
+
+/// Returns false for a pod outside the namespace of the aggregate's Service. A tenant could otherwise get a rule for any pod, by
+/// making it a backend after the call.
+fn is_own_backend(directory: &Directory, aggregate: &FlowAggregate, backend: &End) -> bool {
+    let to = &aggregate.to;
+    let namespace = match node_port(directory, aggregate) {
+        _ if to.kind == Kind::Service => Some(&to.namespace),
+        Some(node_port) => Some(&node_port.namespace),
+        None => directory.resolve(&to.name, "").map(|service| &service.namespace),
+    };
+    backend.kind != Kind::Container || namespace == Some(&backend.namespace)
 }
 
 /// Returns the present backends of the aggregate's server; `None` unless the client's node translates it.
@@ -293,6 +311,15 @@ mod tests {
             ),
             None
         );
+    }
+
+    #[test]
+    fn a_service_gives_no_claim_to_the_pods_of_another_namespace() {
+        let mut view = cluster(vec![call_to("shop", "web", 80)]);
+        view.hosts[0].containers[1].end.namespace = "vault".to_owned();
+        let (judged, warnings) = view.judged();
+        assert_eq!(Vec::from_iter(judged.iter().map(|one| &one.to.name)), ["web-1"]);
+        assert_eq!(warnings.len(), 1);
     }
 
     #[test]

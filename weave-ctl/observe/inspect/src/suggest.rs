@@ -195,9 +195,12 @@ fn write(
                             "{what} is allowed, although a policy in audit mode would deny it"
                         )),
                         _ if !other.selector.is_empty() => None,
-                        Kind::Container => {
-                            Some(format!("{other} has no labels, so it is allowed by its address"))
-                        }
+                        Kind::Container => Some(format!(
+                            "{other} has no labels that last, so it is allowed by its address, and its successor is denied: give it a label"
+                        )),
+                        Kind::Node if direction == 0 => Some(format!(
+                            "{what} is allowed by the address of {other}, which also admits every pod that uses a NodePort or host port there"
+                        )),
                         _ if other.address.is_some_and(is_metadata) => Some(format!(
                             "{what} is allowed, although clouds hand out the host's credentials there"
                         )),
@@ -469,6 +472,16 @@ mod tests {
                 .unwrap()
                 .contains("shop/db also apply to shop/backup")
         );
+    }
+
+    #[test]
+    fn one_run_of_a_cron_job_is_no_selector() {
+        assert!(
+            labelled("run", &[("job-name", "backup-29978432")])
+                .selector
+                .is_empty()
+        );
+        assert!(!labelled("run", &[("job-name", "migrate-2")]).selector.is_empty());
     }
 
     #[test]

@@ -329,7 +329,7 @@ function draw() {
     element.setAttribute('transform', `translate(${x - NODE.w / 2} ${y - NODE.h / 2})`);
     make(element, 'rect', { width: NODE.w, height: NODE.h, rx: 9 });
     make(element, 'title', {}, node.title);
-    make(element, 'text', { class: 'name', x: 12, y: 20 }, cut(node.name, graph.nodes.size > 40 ? 11 : 15));
+    make(element, 'text', { class: node.name.length > 13 ? 'name long' : 'name', x: 12, y: 20 }, cut(node.name, graph.nodes.size > 40 ? 11 : 16));
     make(element, 'text', { class: 'sub', x: 12, y: 36 }, cut(node.sub, 21));
     for (const [kind, part] of node.share === undefined ? [] : [['track', 1], ['bar', node.share]]) make(element, 'rect', { class: kind, x: 12, y: 41, width: inner * part, height: 3, rx: 1.5 });
   }

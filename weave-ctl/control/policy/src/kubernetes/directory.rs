@@ -31,6 +31,10 @@ pub struct NodePort {
     pub unready: Vec<SocketAddr>,
     /// Whether a node uses only its own backends for clients from elsewhere, and does not masquerade these.
     pub is_local: bool,
+    /// Namespace of the Service or the pod.
+    pub namespace: String,
+    /// Whether the owner writes the backends by hand, and so can name any address.
+    pub is_manual: bool,
 }
 
 /// Service, with the endpoints that are ready.

@@ -79,7 +79,8 @@ impl<'a> Denials<'a> {
     }
 
     fn obstacle(&mut self, client: IpAddr, node_port: &NodePort) -> Option<Obstacle> {
-        if node_port.backends.is_empty() && node_port.unready.is_empty() {
+        // A tenant could switch its backends faster than the two nodes agree on them.
+        if node_port.is_manual || node_port.backends.is_empty() && node_port.unready.is_empty() {
             return Some(Obstacle::UnknownBackends);
         }
         let all = node_port.backends.iter().chain(&node_port.unready);

@@ -71,6 +71,8 @@ pub(super) struct Service {
     pub(super) ports: Vec<(String, Port, Option<u16>)>,
     /// Whether its `externalTrafficPolicy` is `Local`.
     pub(super) is_local: bool,
+    /// Whether it has no selector.
+    pub(super) is_manual: bool,
 }
 
 /// EndpointSlice.
@@ -185,6 +187,7 @@ fn service(value: &Value) -> Service {
         addresses: addresses(items(&spec["clusterIPs"]).chain([&spec["clusterIP"]])),
         external: addresses(items(&spec["externalIPs"]).chain(balancers.map(|item| &item["ip"]))),
         is_local: spec["externalTrafficPolicy"] == "Local",
+        is_manual: spec["selector"].as_object().is_none_or(serde_json::Map::is_empty),
         ports: if is_proxied {
             ports.collect()
         } else {
