@@ -15,6 +15,23 @@ struct Entry {
     guard: Guard,
 }
 
+impl Entry {
+    /// Returns the guard with the other ends of all filtered ports; `None` if the namespace's ID has passed to another container.
+    /// A snapshot lags behind a starting container, which must not lose its first packets.
+    async fn current_guard(&self, nl: &Netlink, world: &World, nsid: i32) -> Option<Guard> {
+        let mut guard = self.guard.clone();
+        let mut is_same_container = false;
+        for (ifindex, _) in world.ports_beside(self.port) {
+            let Ok(Some(link)) = nl.link_by_index(ifindex).await else {
+                continue;
+            };
+            is_same_container |= ifindex == self.port && link.peer_nsid == Some(nsid);
+            guard.interfaces.get_or_insert_default().extend(link.peer);
+        }
+        is_same_container.then_some(guard)
+    }
+}
+
 /// Guards by the ID of their network namespace; `None` for what an earlier daemon may have left.
 #[derive(Default)]
 pub(super) struct Guards(BTreeMap<i32, Option<Entry>>);
@@ -57,7 +74,10 @@ impl Guards {
             };
             // The container has ended, or has no process yet.
             let Some(container) = container else { continue };
-            match entry.guard.replace(&container.ns).await {
+            let Some(guard) = entry.current_guard(nl, world, nsid).await else {
+                continue;
+            };
+            match guard.replace(&container.ns).await {
                 Ok(()) => {}
                 Err(error) if entry.guard.is_sandbox => {
                     failed.insert(entry.port, error.to_string());

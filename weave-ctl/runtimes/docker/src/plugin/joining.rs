@@ -36,6 +36,10 @@ use crate::{DockerContainer, client, lookup};
 const LIMIT: Duration = Duration::from_secs(3);
 /// Further time for the list of containers, after a failure.
 const LIST_LIMIT: Duration = Duration::from_millis(700);
+/// Time for which Docker's `eth0` is looked for.
+const GATEWAY_LIMIT: Duration = Duration::from_secs(30);
+/// Pause between these searches.
+const GATEWAY_INTERVAL: Duration = Duration::from_millis(20);
 /// Database of sandboxes, below the engine's data directory.
 const DATABASE: &str = "network/files/local-kv.db";
 /// Number of bytes of the database that are searched.
@@ -156,7 +160,31 @@ async fn label(
     };
     found.label(&mut container)?;
     let slot = endpoints.lock(&plugin_pair::port(endpoint)).await;
-    Ok(slot.admit_as(container).await?)
+    slot.admit_as(container).await?;
+    let adoption = adopt_gateway_port(endpoints.clone(), docker.to_owned(), plugin_pair::port(endpoint));
+    // After a failure, the port is adopted when its interface arrives in the container.
+    tokio::spawn(timeout(GATEWAY_LIMIT, adoption));
+    Ok(())
+}
+
+/// Adopts the port of the `eth0` that Docker makes after `Join`, before it moves into the container. Docker does not call the
+/// plugin again once that interface exists.
+async fn adopt_gateway_port(endpoints: Endpoints, docker: String, port: String) -> Result<()> {
+    let known = known(&endpoints).await?;
+    let own = plugin_pair::guest_end(&port);
+    let mut adopted = 0;
+    while endpoints.netlink().link(&port).await?.peer_nsid.is_none() {
+        let own = own.clone();
+        let read =
+            move |_: &Path, database: &[u8]| Some(interfaces_beside(database, &own).unwrap_or_default());
+        let pending = search(&known, &docker, read).await?.unwrap_or_default();
+        if pending.len() > adopted {
+            adopted = pending.len();
+            endpoints.admit_secondary_ports(&port, pending).await?;
+        }
+        tokio::time::sleep(GATEWAY_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Gives a container with the label its first guard, because network policy finds the namespace only once the port leads there.
