@@ -4,8 +4,8 @@
 //! engine has by then saved whose sandbox that is. If anything is missing, the port stays closed until the watcher
 //! describes the running container. One with the label `weave.egress` does not start then.
 //!
-//! After it has added any network to the sandbox, Docker waits for the answer to `EndpointOperInfo`. Before Docker 28, the new
-//! interface is still on the host at that time, and only the engine's database tells whose it is.
+//! Docker makes `eth0` after `Join`. Before Docker 28, that interface stays on the host for a while, and only the engine's database
+//! tells whose it is. It is looked for from `Join` on, and at each `EndpointOperInfo`.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -167,8 +167,7 @@ async fn label(
     Ok(())
 }
 
-/// Adopts the port of the `eth0` that Docker makes after `Join`, before it moves into the container. Docker does not call the
-/// plugin again once that interface exists.
+/// Adopts the port of the `eth0` that Docker makes after `Join`, before it moves into the container. Docker does not wait for this.
 async fn adopt_gateway_port(endpoints: Endpoints, docker: String, port: String) -> Result<()> {
     let known = known(&endpoints).await?;
     let own = plugin_pair::guest_end(&port);
