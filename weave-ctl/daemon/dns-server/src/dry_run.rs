@@ -1,7 +1,7 @@
 //! Lookups on behalf of a container. They open nothing, and appear in no flow.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use rand::SeedableRng as _;
@@ -12,9 +12,8 @@ use weave_policy::domains::{NameRules, Resolution};
 
 use crate::answer::{Access, Client, ResponseBuilder, Verdict};
 use crate::egress::resolutions;
-use crate::server::{Handle, PORT, Shared};
+use crate::server::{Handle, Shared};
 use crate::shadowing::{self, OutsideNames};
-use crate::upstream::{ServerSource, Upstream};
 use crate::wire::{self, Response, Transport};
 
 impl Shared {
@@ -97,8 +96,7 @@ impl Handle {
             .nameservers(Asker::Address(client))
             .to_vec();
         if !chosen.is_empty() {
-            let servers = chosen.into_iter().map(|ip| SocketAddr::new(ip, PORT)).collect();
-            upstream = Arc::new(Upstream::new(ServerSource::Fixed(servers), upstream.timeout()));
+            upstream = Arc::new(upstream.with_servers(&chosen));
         }
         shadowing::addresses(name, &upstream).await?.pop_first()
     }

@@ -90,7 +90,6 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
             }
             // An unlisted name never leaves the host, whatever the type of the query.
             Verdict::Forward if restricted.as_ref().is_some_and(|client| client.synonym.is_some()) => {
-                out.clear();
                 put_error(&request.message, rcode::NXDOMAIN, &mut out);
             }
             Verdict::Forward => out = resolve_upstream(shared, upstream, client.asker, request.clone()).await,

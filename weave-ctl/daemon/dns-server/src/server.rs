@@ -238,10 +238,7 @@ impl Shared {
         if !client.rules.is_sandbox() {
             return &self.upstream;
         }
-        self.chosen.get_or_init(|| {
-            let servers = chosen.iter().map(|ip| SocketAddr::new(*ip, PORT)).collect();
-            Arc::new(Upstream::new(ServerSource::Fixed(servers), of_host.timeout()))
-        })
+        self.chosen.get_or_init(|| Arc::new(of_host.with_servers(chosen)))
     }
 
     /// As [`ResponseBuilder::answer`], but holds the queries of clients with egress rules.

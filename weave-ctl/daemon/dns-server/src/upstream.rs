@@ -100,6 +100,14 @@ impl Upstream {
         self.timeout
     }
 
+    /// Returns a client of other servers at port 53, with the same timeout and an empty cache.
+    pub(crate) fn with_servers(&self, addresses: &[IpAddr]) -> Self {
+        let servers = addresses
+            .iter()
+            .map(|ip| SocketAddr::new(*ip, crate::server::PORT));
+        Self::new(ServerSource::Fixed(servers.collect()), self.timeout())
+    }
+
     /// Sets the addresses of this server; see [`ResolvConf::set_own_addresses`].
     pub(crate) fn set_own_addresses(&self, own: Vec<IpAddr>) {
         lock(&self.resolv).set_own_addresses(own);

@@ -33,7 +33,7 @@ pub struct PendingInterface {
 #[derive(Default)]
 pub(crate) struct SecondaryPorts {
     found: OtherInterfaces,
-    /// What the node knows.
+    /// Interfaces as last reported to the node.
     told: OtherInterfaces,
     next_listing: Now,
 }

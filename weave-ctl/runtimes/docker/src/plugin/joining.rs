@@ -197,7 +197,7 @@ async fn guard(sandbox: &str) -> Result<()> {
     if let Ok(ns) = open() {
         return Ok(guard(Some(BTreeSet::new())).create(&ns).await?);
     }
-    // Older engines create the namespace when its interfaces have their filters already.
+    // Older engines create the namespace later, normally after its interfaces have got their filters.
     tokio::spawn(async move {
         for _ in 0..MAX_POLLS {
             tokio::time::sleep(POLL_INTERVAL).await;
