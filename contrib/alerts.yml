@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: `rule_files: [alerts.yml]`. What the metrics mean: docs/monitoring.md.
+# Alert rules for Prometheus: `rule_files: [alerts.yml]`. What the metrics mean: docs/reference/monitoring.md.
 # They take the job's name for `weave`; adapt the first rule if yours is another.
 groups:
   - name: weave

@@ -1,5 +1,5 @@
 ---
-# weave for Kubernetes: see docs/kubernetes.md. All names are those of Weave Net 2.8, which these objects replace.
+# weave for Kubernetes: see docs/reference/kubernetes.md. All names are those of Weave Net 2.8, which these objects replace.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -62,7 +62,7 @@ main() {
     if [ "$(readlink "/proc/$pid/exe")" = "$prefix/bin/weave-ctl (deleted)" ]; then
         "$prefix/bin/weave-ctl" --local restart
     else
-        echo "Next: 'weave-ctl init' creates a cluster, and 'weave-ctl join' joins one. See $prefix/share/doc/weave/getting-started.md"
+        echo "Next: 'weave-ctl init' creates a cluster, and 'weave-ctl join' joins one. See $prefix/share/doc/weave/tutorials/getting-started.md"
     fi
 }
 

@@ -1,4 +1,4 @@
-//! Hosts find each other at any of their addresses (docs/hosts.md).
+//! Hosts find each other at any of their addresses (docs/reference/hosts.md).
 
 use anyhow::ensure;
 use weave_tests::lab::{Lab, Place, Plan};

@@ -1,18 +1,18 @@
-//! Test of the Compose file in docs/compose.md, unchanged, on three Docker engines.
+//! Test of the Compose file in docs/reference/compose.md, unchanged, on three Docker engines.
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::engine::{Engine, directory, need};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
-const PAGE: &str = include_str!("../../docs/compose.md");
+const PAGE: &str = include_str!("../../docs/reference/compose.md");
 /// Script that creates images with the names in the Compose file. Their first process ends on SIGTERM.
 const IMAGES: &str = r#"
 for name in nginx postgres redis; do
     docker import --change 'CMD ["sh", "-c", "trap exit TERM; sleep 100000 & wait"]' "$1/image.tar" $name || exit 1
 done"#;
 
-/// Docker host on which a user follows docs/compose.md.
+/// Docker host on which a user follows docs/reference/compose.md.
 struct Server<'a> {
     engine: Engine<'a>,
     /// Directory of the Compose file.
@@ -28,10 +28,10 @@ impl<'a> Server<'a> {
             .ok()?;
         let (_, rest) = PAGE
             .split_once("```yaml\n")
-            .context("docs/compose.md contains no Compose file")?;
+            .context("docs/reference/compose.md contains no Compose file")?;
         let (text, _) = rest
             .split_once("```")
-            .context("the Compose file in docs/compose.md has no end")?;
+            .context("the Compose file in docs/reference/compose.md has no end")?;
         let project = directory.join("shop");
         std::fs::create_dir_all(&project)?;
         let file = project.join("docker-compose.yml");

@@ -1,4 +1,4 @@
-//! The configuration file, and the layers over it (docs/configuration.md).
+//! The configuration file, and the layers over it (docs/reference/configuration.md).
 
 use std::fs;
 use std::net::TcpListener;

@@ -1,4 +1,4 @@
-//! The commands of README.md and docs/getting-started.md, run as they are printed.
+//! The commands of README.md and docs/tutorials/getting-started.md, run as they are printed.
 
 use std::fs;
 use std::path::Path;
@@ -153,7 +153,7 @@ fn run(hosts: &[Systemd<'_>; 2], step: &Step, invitation: &mut String) -> Result
 #[ignore = "needs root, dpkg"]
 fn the_sessions_of_readme_and_getting_started_print_what_they_show() {
     Plan::mesh(2).test("documents", |lab: &Lab| {
-        let (short, long) = (steps("README.md")?, steps("docs/getting-started.md")?);
+        let (short, long) = (steps("README.md")?, steps("docs/tutorials/getting-started.md")?);
         // README's session is the beginning of the other one, so one run proves both.
         for (short, long) in short.iter().zip(&long) {
             let is_same =

@@ -1,4 +1,4 @@
-//! The encrypted fast path (docs/encryption.md), watched by an eavesdropper on the underlay. Where the kernel has no
+//! The encrypted fast path (docs/reference/encryption.md), watched by an eavesdropper on the underlay. Where the kernel has no
 //! ESP, these tests run in a virtual machine: `cargo xtask test --kernel 6.1 esp`.
 
 use std::fs;

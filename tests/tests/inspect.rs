@@ -1,4 +1,4 @@
-//! The whole cluster from one host: `ls`, `ping`, `flows`, `doctor --all`, `policy suggest` and `map` (docs/seeing.md).
+//! The whole cluster from one host: `ls`, `ping`, `flows`, `doctor --all`, `policy suggest` and `map` (docs/reference/inspection.md).
 
 use std::io::Read as _;
 use std::net::{TcpListener, TcpStream};

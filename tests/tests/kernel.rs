@@ -1,5 +1,5 @@
 //! The fast path on the running kernel, and the features that this kernel has. Lines that begin with `FEATURE` become
-//! the table in docs/kernels.md.
+//! the table in docs/reference/kernels.md.
 
 use anyhow::{Result, ensure};
 use weave_overlay::fastdp::maps::Maps;

@@ -1,4 +1,4 @@
-//! Multicast reaches the hosts and containers that listen, and no others (docs/traffic.md).
+//! Multicast reaches the hosts and containers that listen, and no others (docs/reference/traffic.md).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};

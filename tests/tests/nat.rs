@@ -1,4 +1,4 @@
-//! Hosts behind NAT, and without UDP (docs/nat.md).
+//! Hosts behind NAT, and without UDP (docs/reference/nat.md).
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Paths that open at the first packet (docs/sizing.md).
+//! Paths that open at the first packet (docs/reference/sizing.md).
 
 use anyhow::{Context as _, Result, ensure};
 use weave_tests::endpoints::attach_all;

@@ -1,4 +1,4 @@
-//! The fast path with Open vSwitch (docs/ovs.md). Where the kernel lacks it, these tests run in a virtual machine:
+//! The fast path with Open vSwitch (docs/reference/ovs.md). Where the kernel lacks it, these tests run in a virtual machine:
 //! `cargo xtask test --kernel 6.1 ovs`.
 
 use std::net::UdpSocket;
@@ -450,7 +450,7 @@ fn traffic_is_encrypted_and_never_in_clear() {
                 }
 
                 // Without IPsec policies, traffic stops instead of leaving unencrypted, until the daemon restores them.
-                // Only the host with BPF also withstands the loss of its nftables table (docs/ovs.md).
+                // Only the host with BPF also withstands the loss of its nftables table (docs/reference/ovs.md).
                 for (host, damage) in [
                     (first, "nft flush ruleset; ip xfrm policy flush"),
                     (second, "ip xfrm policy flush"),

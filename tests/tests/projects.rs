@@ -7,7 +7,7 @@ use weave_tests::engine::{Engine, directory, need};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{self, LIMIT, wait_for};
 
-const PAGE: &str = include_str!("../../docs/compose.md");
+const PAGE: &str = include_str!("../../docs/reference/compose.md");
 const IMAGES: &str = r#"
 for name in nginx postgres python; do
     docker import --change 'CMD ["sh", "-c", "trap exit TERM; sleep 100000 & wait"]' image.tar $name

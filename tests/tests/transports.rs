@@ -1,4 +1,4 @@
-//! The transports to a neighbour (docs/underlays.md): each is used only while heartbeats validate it, and never against the rules
+//! The transports to a neighbour (docs/reference/underlays.md): each is used only while heartbeats validate it, and never against the rules
 //! of the host's owner.
 
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Selection of a packet's ESP tunnel inside a host (docs/encryption.md). Nothing of this concerns the peer.
+//! Selection of a packet's ESP tunnel inside a host (docs/reference/encryption.md). Nothing of this concerns the peer.
 //!
 //! The UDP source port of an outbound VXLAN packet selects an IPsec policy: it contains the tunnel's *slot*, and the
 //! lane. An inbound state replaces the source address by a *label*, which contains the short ID of its peer.

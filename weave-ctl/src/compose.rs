@@ -1,4 +1,4 @@
-//! `weave compose setup` (docs/compose.md).
+//! `weave compose setup` (docs/reference/compose.md).
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! `kubectl weave`: this program under the name `kubectl-weave`, on a workstation (docs/kubernetes.md).
+//! `kubectl weave`: this program under the name `kubectl-weave`, on a workstation (docs/reference/kubernetes.md).
 //!
 //! ```text
 //! command ── kubectl port-forward ──▶ pod weave-reader-0: relay ──▶ reader socket of that node's daemon

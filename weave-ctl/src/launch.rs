@@ -51,7 +51,7 @@ fn only_common(common: &'static [&str]) -> impl Fn(Arg) -> Arg {
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The DaemonSet runs this command on each node. Its settings are environment variables: HOSTNAME (name of \
-    the node), IPALLOC_RANGE, WEAVE_PASSWORD, WEAVE_MTU and the others in docs/kubernetes.md.\n\n\
+    the node), IPALLOC_RANGE, WEAVE_PASSWORD, WEAVE_MTU and the others in docs/reference/kubernetes.md.\n\n\
     Examples:\n  kubectl apply -f contrib/kubernetes/weave.yaml\n  weave kube --log-level=debug"
 )]
 pub(crate) struct KubeArgs {

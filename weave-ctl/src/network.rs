@@ -1,4 +1,4 @@
-//! `weave network`: named networks (docs/networks.md).
+//! `weave network`: named networks (docs/reference/networks.md).
 
 use serde_json::json;
 use weave_api_types::network::NetworkState;

@@ -76,7 +76,7 @@ fn note_compose_file() {
     let mut files = files.as_flattened().iter();
     if let Some(file) = files.find(|file| std::fs::read_to_string(file).is_ok_and(is_unattached)) {
         note(&format!(
-            "NOTE: this does not attach the services of {file}. For that, take them down, and add to the file (docs/compose.md):\n  \
+            "NOTE: this does not attach the services of {file}. For that, take them down, and add to the file (docs/reference/compose.md):\n  \
              networks: {{default: {{external: true, name: weave}}}}"
         ));
     }

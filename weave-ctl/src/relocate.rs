@@ -1,4 +1,4 @@
-//! `weave move` (docs/services.md).
+//! `weave move` (docs/reference/services.md).
 
 use weave_operations::address;
 use weave_operations::relocate::{self, Login};

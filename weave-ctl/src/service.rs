@@ -1,4 +1,4 @@
-//! `weave service`: forwards ports into, out of and through the weave network (docs/services.md).
+//! `weave service`: forwards ports into, out of and through the weave network (docs/reference/services.md).
 
 use weave_api_types::v1::services::ListServices;
 use weave_client::within;

@@ -135,13 +135,13 @@ mod tests {
         for command in all.get_subcommands_mut().filter(|command| !command.is_hide_set()) {
             describe(command, &mut page);
         }
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/command-line.md");
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &page).unwrap();
         }
         assert!(
             std::fs::read_to_string(path).unwrap() == page,
-            "docs/reference.md is out of date: {update}"
+            "docs/reference/command-line.md is out of date: {update}"
         );
     }
 }

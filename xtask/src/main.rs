@@ -61,7 +61,7 @@ enum Task {
         /// Architecture of the virtual machines
         #[arg(long, requires = "kernel", default_value_t = Arch::HOST)]
         arch: Arch,
-        /// Run the group `smoke`, and write the results into the table in docs/kernels.md
+        /// Run the group `smoke`, and write the results into the table in docs/reference/kernels.md
         #[arg(long, requires = "kernel", conflicts_with = "name")]
         table: bool,
         /// Exit with 0 although tests are reported as flaky: they failed beside others, and passed alone

@@ -18,7 +18,10 @@ const EXTENSIONS: [&str; 9] = ["md", "rs", "toml", "go", "py", "txt", "yml", "se
 const OTHER_FORMS: [&str; 5] = ["section", "sections", "Section", "Appendix", "chapter"];
 
 /// Documents, or their sections, in which each paragraph, list item and table row names the tests that prove it.
-const PROVEN: [(&str, Option<&str>); 2] = [("SECURITY.md", None), ("docs/policy.md", Some("Guarantees"))];
+const PROVEN: [(&str, Option<&str>); 2] = [
+    ("SECURITY.md", None),
+    ("docs/reference/policy.md", Some("Guarantees")),
+];
 /// Start of a comment with the names of test functions, separated by commas.
 const TESTS: &str = "<!-- test:";
 /// Comment for text that says nothing about the program.

@@ -1,4 +1,4 @@
-//! Checks that code and documents use the field's usual terms (docs/glossary.md).
+//! Checks that code and documents use the field's usual terms (docs/reference/glossary.md).
 
 use std::fs;
 use std::path::{Path, PathBuf};

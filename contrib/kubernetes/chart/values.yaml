@@ -3,7 +3,7 @@ image: localhost/weave:3.0.0-alpha.1
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Variables of docs/kubernetes.md, for example {IPALLOC_RANGE: 10.244.0.0/16}.
+# Variables of docs/reference/kubernetes.md, for example {IPALLOC_RANGE: 10.244.0.0/16}.
 env: {}
 
 # Name of a Secret whose key `password` encrypts the traffic between nodes. Without one, a new cluster gets a random

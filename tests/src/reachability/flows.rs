@@ -17,7 +17,7 @@ use super::tools::Observed;
 use super::wire::{ClientPorts, Wire};
 use crate::process::wait_for;
 
-/// Returns whether docs/seeing.md promises a flow between the two ends of a probe, and without delay.
+/// Returns whether docs/reference/inspection.md promises a flow between the two ends of a probe, and without delay.
 fn is_shown(config: &Config, probe: &Probe) -> bool {
     let ends = [probe.source, *probe.to.ip()];
     let is_counted = |ip: &Ipv4Addr| match (config.container_at(*ip), probe.in_family(*ip)) {

@@ -80,7 +80,7 @@ impl Config {
     pub fn expect(&self, probe: &Probe) -> Expected {
         let (source, to) = (probe.source, probe.to);
         let expected = match (probe.from, probe.kind) {
-            // No command opens a host to link-local senders, or at the ports of its bridge (docs/isolation.md).
+            // No command opens a host to link-local senders, or at the ports of its bridge (docs/reference/isolation.md).
             _ if source == LINK_LOCAL => Blocked,
             (_, Kind::PortFrame(_)) => Blocked,
             (Node::Container(_), _) if is_on_docker0(source) => {
@@ -117,7 +117,7 @@ impl Config {
             _ if !sender.shares_network(source) || are_apart(source, *to.ip()) => Blocked,
             // The addresses of a revoked host's containers are free.
             _ if self.is_revoked && sender.may_float && !sender.addresses.contains(&source) => Unspecified,
-            // Only the fast path checks source addresses (docs/isolation.md).
+            // Only the fast path checks source addresses (docs/reference/isolation.md).
             _ if !self.may_use(sender, source) => Unspecified.only_if(self.hosts[sender.host].no_fastdp),
             // An IPv4 network allows no IPv6 address.
             _ if probe.ipv6 && !sender.addresses.contains(&source) => {
@@ -446,7 +446,7 @@ impl Config {
         self.decide(sender, Direction::Egress, *to.ip(), to.port()) == Decision::Allowed
     }
 
-    /// As [`Self::may_send`], for the target of a service, which a sandbox need not list (docs/sandbox.md).
+    /// As [`Self::may_send`], for the target of a service, which a sandbox need not list (docs/reference/sandbox.md).
     fn may_be_passed_on(&self, sender: &Container, target: SocketAddrV4) -> bool {
         let unlabelled = Container {
             sandbox: None,

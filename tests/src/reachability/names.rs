@@ -1,4 +1,4 @@
-//! Names in the reachability test: what each node must get for each name, by docs/dns.md, and what it does get.
+//! Names in the reachability test: what each node must get for each name, by docs/reference/dns.md, and what it does get.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};

@@ -1,4 +1,4 @@
-//! The model's network policy, written from docs/policy.md and control.md 6.2.
+//! The model's network policy, written from docs/reference/policy.md and control.md 6.2.
 
 use std::net::Ipv4Addr;
 

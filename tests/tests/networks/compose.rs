@@ -1,4 +1,4 @@
-//! `weave compose setup` with a project that has run before, and `doctor` on its volume (docs/compose.md).
+//! `weave compose setup` with a project that has run before, and `doctor` on its volume (docs/reference/compose.md).
 
 use anyhow::{Result, ensure};
 use weave_tests::engine::{Engine, directory, need};

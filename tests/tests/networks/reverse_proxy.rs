@@ -1,4 +1,4 @@
-//! The files of docs/reverse-proxy.md, unchanged: replicas on other hosts are replaced under load.
+//! The files of docs/guides/reverse-proxy.md, unchanged: replicas on other hosts are replaced under load.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use weave_tests::lab::{Host, Plan, Underlay, netns};
 use weave_tests::load;
 use weave_tests::process::{LIMIT, wait_for};
 
-const PAGE: &str = include_str!("../../../docs/reverse-proxy.md");
+const PAGE: &str = include_str!("../../../docs/guides/reverse-proxy.md");
 const MAKE_IMAGE: &str = include_str!("reverse_proxy.sh");
 const PROJECT: &str = "shop";
 const FILES: [&str; 4] = ["compose.yaml", "nginx.conf", "Caddyfile", "haproxy.cfg"];

@@ -1,4 +1,4 @@
-# Creates an image of docs/reverse-proxy.md from this machine's programs: sh -e reverse_proxy.sh KIND
+# Creates an image of docs/guides/reverse-proxy.md from this machine's programs: sh -e reverse_proxy.sh KIND
 
 # image NAME PROGRAM SCRIPT
 image() {

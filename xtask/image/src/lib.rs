@@ -259,7 +259,7 @@ fn plugin_config() -> Value {
     ];
     json!({
         "description": "Weave networks for Docker in swarm mode",
-        "documentation": "docs/docker.md",
+        "documentation": "docs/reference/docker.md",
         "interface": {"socket": "weave.sock", "types": ["docker.networkdriver/1.0"]},
         "entrypoint": [PROGRAM, "plugin-v2-launch"],
         "workdir": "/",

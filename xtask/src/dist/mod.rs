@@ -1,4 +1,4 @@
-//! `cargo xtask dist` and `cargo xtask install`: the files of a release (docs/install.md).
+//! `cargo xtask dist` and `cargo xtask install`: the files of a release (docs/guides/install.md).
 
 mod licences;
 mod packages;

@@ -52,12 +52,11 @@ impl Sources<'_> {
         // TeX has a program `weave`, too.
         fs::rename(manual.join("weave.1"), manual.join("weave-ctl.1"))?;
         let documents = directory.join("share/doc/weave");
-        for page in fs::read_dir(root().join("docs"))?
-            .flatten()
-            .filter(|page| page.path().is_file())
-        {
-            write_file(&documents.join(page.file_name()), fs::read(page.path())?, 0o644)?;
-        }
+        fs::create_dir_all(&documents)?;
+        run(Command::new("cp")
+            .arg("-RT")
+            .arg(root().join("docs"))
+            .arg(&documents))?;
         let template = output_of(self.generator, &["options", "template"])
             .context("weave-ctl writes no configuration file")?;
         write_file(&documents.join("config.toml"), template + "\n", 0o644)?;

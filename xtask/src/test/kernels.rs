@@ -1,4 +1,4 @@
-//! `cargo xtask test --kernel`: runs tests in virtual machines, one at a time in each (docs/kernels.md).
+//! `cargo xtask test --kernel`: runs tests in virtual machines, one at a time in each (docs/reference/kernels.md).
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -52,7 +52,7 @@ const OPTIONAL_ESP_TESTS: [&str; 2] = [
 /// Start of the lines `FEATURE NAME: VALUE` in the output of tests, which become the cells of the table.
 const FEATURE: &str = "FEATURE ";
 /// Document with the table of kernels.
-const TABLE: &str = "docs/kernels.md";
+const TABLE: &str = "docs/reference/kernels.md";
 
 /// Runs the tests selected by `name`, or all end-to-end tests, on each kernel. With `table`, runs the smoke group
 /// instead, and writes the results into the rows of these kernels in `TABLE`.

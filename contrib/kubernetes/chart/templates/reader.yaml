@@ -1,6 +1,6 @@
 {{- if .Values.reader }}
 ---
-# The pod and the role for `kubectl weave`: see docs/kubernetes.md.
+# The pod and the role for `kubectl weave`: see docs/reference/kubernetes.md.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:

@@ -4,7 +4,7 @@
               value: {{ $value | quote }}
 {{- end }}
 {{- end -}}
-# weave for Kubernetes: see docs/kubernetes.md. All names are those of Weave Net 2.8, which these objects replace.
+# weave for Kubernetes: see docs/reference/kubernetes.md. All names are those of Weave Net 2.8, which these objects replace.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -1,5 +1,5 @@
 //! Import of the state of Weave Net 2, so that a host keeps its peer name, its part of the address range and the
-//! addresses of its containers (control.md 8.1, "Migration"; docs/migrating.md). [`Export`] is the way back.
+//! addresses of its containers (control.md 8.1, "Migration"; docs/guides/migrating.md). [`Export`] is the way back.
 
 mod boltdb;
 mod export;

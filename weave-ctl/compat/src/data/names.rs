@@ -1,5 +1,5 @@
 //! Import of the WeaveDNS names of Weave Net 2. They exist in memory only, so they are read from a report
-//! (docs/migrating.md).
+//! (docs/guides/migrating.md).
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};

@@ -27,7 +27,7 @@
 //! **Encryption.** With a password, both peers exchange new X25519 keys. The session key is the SHA-256 hash of the
 //! shared secret and the password. It encrypts the TCP messages and sleeve's packets, and is wiped from memory when
 //! the connection ends. If both peers list the network in `--trusted-subnets`, their overlays are not encrypted (TCP
-//! still is). Otherwise IPsec protects the fast path (docs/encryption.md): frames leave and arrive through the VXLAN
+//! still is). Otherwise IPsec protects the fast path (docs/reference/encryption.md): frames leave and arrive through the VXLAN
 //! device, and so pass the host's IP stack. `fastdp/esp.rs` decides when keys change, and
 //! `weave-ctl/dataplane/reconciler/src/tunnels.rs` maintains them in the kernel.
 //!

@@ -17,7 +17,7 @@
 //! Each host gossips one record with all its groups (`weave-ctl/control/node/src/multicast.rs`). A neighbour needs
 //! the groups of all peers whose route leads through it. Floods keep their spanning trees; sleeve and the BPF
 //! programs (`weave-ebpf/src/multicast.rs`) only leave out copies. Whatever is unknown, or has no room, gets every
-//! group. The map counts only for 1.5 s after the daemon has last confirmed it. docs/traffic.md lists the cases.
+//! group. The map counts only for 1.5 s after the daemon has last confirmed it. docs/reference/traffic.md lists the cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

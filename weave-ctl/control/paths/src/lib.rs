@@ -18,7 +18,7 @@
 //! | [`forwarding`] | the contents of the kernel's maps, which outlast a peer's daemon |
 //! | [`weave_net`] | Weave Net's heartbeats, keys and overlay switch; frozen |
 //!
-//! **Probes take the same way as frames** (docs/underlays.md). On the fast path the daemon writes them to the VXLAN device, whose
+//! **Probes take the same way as frames** (docs/reference/underlays.md). On the fast path the daemon writes them to the VXLAN device, whose
 //! program sends them with the code for containers' frames. They count only after the receiver's stack.
 //! `weave-ctl/dataplane/linux/src/steering.rs` rules out stack bypass where it would evade IPsec or a routing rule.
 //!

@@ -1,4 +1,4 @@
-//! The choice among working paths (docs/underlays.md). Pure.
+//! The choice among working paths (docs/reference/underlays.md). Pure.
 //!
 //! The order of the transports decides, unless measurements show that another route is clearly better. Noise must not move
 //! traffic, so the challenger is judged by its typical figures and the incumbent by its best, and each such move doubles the

@@ -1,4 +1,4 @@
-//! Creates and removes named networks, together with this host's Docker networks for them (docs/networks.md).
+//! Creates and removes named networks, together with this host's Docker networks for them (docs/reference/networks.md).
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! Changes the services of this host, and the addresses that it needs for them (docs/services.md).
+//! Changes the services of this host, and the addresses that it needs for them (docs/reference/services.md).
 
 use std::net::Ipv4Addr;
 

@@ -1,4 +1,4 @@
-//! Exported, imported and routed ports (`weave service`, docs/services.md).
+//! Exported, imported and routed ports (`weave service`, docs/reference/services.md).
 //!
 //! One task owns the list of services. Each service has a `targets` task that looks its targets up and `probe`s them.
 //! From their findings `plan` decides where connections go, and `installed` puts that into the kernel and into the
@@ -6,7 +6,7 @@
 //!
 //! # Design
 //!
-//! One task owns the services (docs/services.md) of a host (`weave-ctl/daemon/services/src/lib.rs`). Other tasks look
+//! One task owns the services (docs/reference/services.md) of a host (`weave-ctl/daemon/services/src/lib.rs`). Other tasks look
 //! up and probe their targets. A pure function decides for each address and protocol whether the kernel's NAT or a
 //! relay in the daemon forwards it. After each change the nftables table is replaced, and UDP flows to former targets
 //! are deleted from connection tracking.

@@ -1,5 +1,5 @@
 //! Pair of interfaces between a container and the bridge: veth, or netkit, which lets a BPF program send frames to
-//! other hosts without a queue in between (docs/kernels.md).
+//! other hosts without a queue in between (docs/reference/kernels.md).
 //!
 //! The daemon's choice is stored as an alternative name of the bridge, so that commands, CNI and Docker's plugin create
 //! the same kind.

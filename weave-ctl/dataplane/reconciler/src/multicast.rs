@@ -1,4 +1,4 @@
-//! The task that finds out to which multicast groups this host and its containers listen (docs/traffic.md).
+//! The task that finds out to which multicast groups this host and its containers listen (docs/reference/traffic.md).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! Keeps the kernel's IPsec states and policies in line with the ESP tunnels of this host (docs/encryption.md). A tunnel
+//! Keeps the kernel's IPsec states and policies in line with the ESP tunnels of this host (docs/reference/encryption.md). A tunnel
 //! exists before the first VXLAN packet to its peer, and until after the last.
 //!
 //! Missing policies are restored, but missing states never are, because their sequence numbers would repeat: the tunnel

@@ -1,4 +1,4 @@
-//! The configuration of a host (docs/configuration.md).
+//! The configuration of a host (docs/reference/configuration.md).
 //!
 //! [`Config`] defines each option once. Its flag, its key in the file, its default, its line in `weave options` and its
 //! entry in the file's template all follow from that field.

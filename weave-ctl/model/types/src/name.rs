@@ -126,7 +126,7 @@ impl ShortId {
     pub const COUNT: usize = 1 << 12;
     /// IDs that weave takes while one of them is free. With the offloads of ESP, some kernels (Linux 6.12.114 to 6.12.120)
     /// read the first four bits of the VNI as the length of a TCP header, and drop GSO packets if that is below 5. Those
-    /// are the first bits of the destination's ID (docs/encryption.md).
+    /// are the first bits of the destination's ID (docs/reference/encryption.md).
     pub const PREFERRED: std::ops::Range<u16> = 0x500..Self::COUNT as u16;
 
     /// Creates an ID; `None` above 4095 (wire.md 12.12: such an ID is treated as absent).

@@ -1,4 +1,4 @@
-//! Codes of findings, and which of them explain which others. docs/repair.md describes each one.
+//! Codes of findings, and which of them explain which others. docs/reference/repair.md describes each one.
 
 use serde::Serialize;
 

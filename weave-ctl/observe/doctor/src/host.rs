@@ -241,7 +241,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
                 ),
             )
             .why("containers are disconnected for a moment each time; the cause is often a network manager")
-            .run("configure that program to ignore the interfaces weave*, vethw* and vxlan-*: see docs/repair.md"),
+            .run("configure that program to ignore the interfaces weave*, vethw* and vxlan-*: see docs/reference/repair.md"),
         );
     }
 }

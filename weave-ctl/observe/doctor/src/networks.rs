@@ -67,7 +67,7 @@ fn weave_net_hosts(view: &View<'_>) -> Option<Finding> {
     );
     let finding = Finding::warning(Code::NetworksNotEnforced, what)
         .why("a container there is on a named network as soon as it gets or forges one of its addresses");
-    Some(finding.run("migrate these hosts: see docs/migrating.md"))
+    Some(finding.run("migrate these hosts: see docs/guides/migrating.md"))
 }
 
 fn pool(report: &Report) -> Option<Finding> {
@@ -81,7 +81,9 @@ fn pool(report: &Report) -> Option<Finding> {
         );
         let finding = Finding::problem(Code::PoolDiffers, what)
             .why("the default network and named networks need separate addresses");
-        return Some(finding.run("give all hosts the same ipalloc-default-subnet: see docs/networks.md"));
+        return Some(
+            finding.run("give all hosts the same ipalloc-default-subnet: see docs/reference/networks.md"),
+        );
     };
     let count = report.networks.len();
     let used: u64 = subnets().map(|subnet| subnet.size()).sum();

@@ -23,7 +23,7 @@ fn open_vswitch(fast: &FastDatapath) -> Vec<Finding> {
         found.push(
             Finding::warning(Code::OvsWithoutBpf, UNCHECKED)
                 .why("Open vSwitch only forwards; source validation and policy need BPF, and 'weave status' shows why it is missing")
-                .run("permit BPF, or start containers without NET_RAW and NET_ADMIN: see docs/ovs.md"),
+                .run("permit BPF, or start containers without NET_RAW and NET_ADMIN: see docs/reference/ovs.md"),
         );
     }
     if let Some(why) = &ovs.problem {

@@ -779,10 +779,10 @@ fn named_networks_are_checked() {
 
 #[test]
 fn every_code_is_documented_and_does_not_follow_from_itself() {
-    let guide = include_str!("../../../../docs/repair.md");
+    let guide = include_str!("../../../../docs/reference/repair.md");
     let all = <Code as strum::VariantArray>::VARIANTS;
     let missing = Vec::from_iter(all.iter().filter(|code| !guide.contains(&format!("`{code}`"))));
-    assert!(missing.is_empty(), "docs/repair.md lacks {missing:?}");
+    assert!(missing.is_empty(), "docs/reference/repair.md lacks {missing:?}");
     for code in all {
         let mut causes = code.causes().to_vec();
         while let Some(cause) = causes.pop() {

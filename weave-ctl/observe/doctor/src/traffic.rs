@@ -69,16 +69,16 @@ fn dropped(drops: &RisingDrops) -> Option<Finding> {
         // Senders find the speed and the MTU of a path by losing packets.
         "busy" | "path_mtu" | "special_rate" => return Some(Finding::note(Code::DropsRising, what)),
         "spoofed_ip" | "spoofed_mac" | "bad_source_mac" | "router_advertisement" => {
-            "find the container that sends from an address which it was not given: see docs/isolation.md"
+            "find the container that sends from an address which it was not given: see docs/reference/isolation.md"
         }
         "unknown_sender" | "unencrypted" | "wrong_source" | "forged" | "replay" => {
             "find the machine that sends to weave's UDP ports: it is not a peer, or its address is translated"
         }
         "other_network" => {
-            "find the container that sends to a network which it is not on: see docs/isolation.md"
+            "find the container that sends to a network which it is not on: see docs/reference/isolation.md"
         }
         "unallowed_source" | "unallowed_destination" => {
-            "find the host that lacks a grant for the address: see docs/isolation.md"
+            "find the host that lacks a grant for the address: see docs/reference/isolation.md"
         }
         "forged_origin" => "find the member that sends in the name of other hosts, and revoke it",
         "too_big" => "lower the MTU of the containers, or raise that of the network between the hosts",
@@ -94,7 +94,7 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::NotIsolated(text) => Finding::warning(Code::SubnetNotIsolated, text)
             .why("containers that ask for no subnet may get an address in this one, and then reach its containers")
             .run("use a named network: weave network create NAME")
-            .run("or use a subnet outside the default subnet, or give all hosts a smaller --ipalloc-default-subnet: see docs/isolation.md"),
+            .run("or use a subnet outside the default subnet, or give all hosts a smaller --ipalloc-default-subnet: see docs/reference/isolation.md"),
         Notice::NotInternal(text) => Finding::warning(Code::SubnetNotIsolated, text)
             .why("its containers have no default route, but with NET_RAW or NET_ADMIN they can send to the whole default network")
             .run("remove it, and use a named network: weave network create NAME --internal"),

@@ -1,4 +1,4 @@
-//! The names by which commands find containers and hosts (docs/seeing.md). No I/O.
+//! The names by which commands find containers and hosts (docs/reference/inspection.md). No I/O.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

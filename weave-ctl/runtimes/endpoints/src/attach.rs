@@ -325,7 +325,7 @@ impl Attaching {
         notes.extend(self.register(&record, request.is_explicit).await);
         let shared = state.not_isolated(&addresses).into_iter();
         notes.extend(shared.map(|text| {
-            format!("{text}: use a named network ('weave network create'); see docs/isolation.md")
+            format!("{text}: use a named network ('weave network create'); see docs/reference/isolation.md")
         }));
         if let Some(ns) = &self.ns
             && record.options.nameserver

@@ -19,7 +19,7 @@ use crate::{Endpoints, Error, Record, Request, Runtime, Wanted};
 
 /// Warning about labels and limits of a container whose runtime makes a new interface for each run.
 const TEMPORARY: &str = "--label and --rate last only until the container restarts, because its runtime reattaches \
-                         it. See docs/policy.md and docs/services.md for persistent alternatives.";
+                         it. See docs/reference/policy.md and docs/reference/services.md for persistent alternatives.";
 
 /// Maximum number of names that `dns-add` gives to one container.
 const MAX_ADDED_NAMES: usize = 1024;

@@ -53,7 +53,7 @@ pub struct Arguments {
     /// Use IPv6, between the hosts and between the containers
     #[arg(long, conflicts_with = "write")]
     ipv6: bool,
-    /// Write docs/bench.md and its chart, docs/bench.svg
+    /// Write docs/reference/bench.md and its chart, docs/images/bench.svg
     #[arg(long)]
     write: bool,
     #[arg(long, hide = true)]

@@ -1,4 +1,4 @@
-//! `cargo xtask bench --write`: writes docs/bench.md from `page.template`, and the chart that README shows.
+//! `cargo xtask bench --write`: writes docs/reference/bench.md from `page.template`, and the chart that README shows.
 
 use std::fs;
 use std::path::Path;
@@ -49,8 +49,11 @@ impl Results {
     /// Writes the page and the chart.
     pub fn write(&self) -> Result<()> {
         let docs = root().join("docs");
-        fs::write(docs.join("bench.md"), self.fill(include_str!("page.template")))?;
-        self.chart(&docs.join("bench.svg"))
+        fs::write(
+            docs.join("reference/bench.md"),
+            self.fill(include_str!("page.template")),
+        )?;
+        self.chart(&docs.join("images/bench.svg"))
     }
 
     fn fill(&self, template: &str) -> String {

@@ -11,7 +11,7 @@ use super::measure::{Path, warm_up};
 
 /// UDP port of the kernel's VXLAN tunnel.
 const VXLAN_PORT: &str = "8472";
-/// Its VNI, 0x770000. With ESP, some kernels drop GSO packets of a low one (docs/encryption.md).
+/// Its VNI, 0x770000. With ESP, some kernels drop GSO packets of a low one (docs/reference/encryption.md).
 const VNI: &str = "7798784";
 
 /// Creates the path from host to host over the bare underlay.

@@ -296,7 +296,7 @@ fn dashboard_alerts_and_docs_name_existing_metrics() {
     for file in [
         "contrib/grafana-dashboard.json",
         "contrib/alerts.yml",
-        "docs/monitoring.md",
+        "docs/reference/monitoring.md",
     ] {
         let text = std::fs::read_to_string(format!("{root}/{file}")).unwrap();
         let names = mentioned(&text);
@@ -306,11 +306,11 @@ fn dashboard_alerts_and_docs_name_existing_metrics() {
         }
     }
     // The documentation lists all metrics.
-    let docs = std::fs::read_to_string(format!("{root}/docs/monitoring.md")).unwrap();
+    let docs = std::fs::read_to_string(format!("{root}/docs/reference/monitoring.md")).unwrap();
     for name in families.keys() {
         assert!(
             mentioned(&docs).contains(name.as_str()),
-            "docs/monitoring.md lacks {name}"
+            "docs/reference/monitoring.md lacks {name}"
         );
     }
 }

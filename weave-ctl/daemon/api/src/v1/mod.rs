@@ -1,4 +1,4 @@
-//! Routes under `/v1` (docs/api.md).
+//! Routes under `/v1` (docs/reference/api.md).
 //!
 //! A route exists only by being added to [`Routes`], which checks the caller's access before it reads the body, and
 //! records the route for the OpenAPI description. So no route can lack either.

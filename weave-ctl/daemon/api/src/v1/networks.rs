@@ -1,4 +1,4 @@
-//! Named networks (docs/networks.md).
+//! Named networks (docs/reference/networks.md).
 
 use std::sync::Arc;
 

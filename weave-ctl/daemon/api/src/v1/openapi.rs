@@ -109,7 +109,10 @@ mod tests {
 
     #[test]
     fn the_openapi_description_is_current() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/openapi.json");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../docs/reference/openapi.json"
+        );
         let text = format!("{:#}\n", Description::of_all_routes().into_document());
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &text).unwrap();

@@ -1,4 +1,4 @@
-//! The sources of this host's configuration, in the order of their precedence (docs/configuration.md).
+//! The sources of this host's configuration, in the order of their precedence (docs/reference/configuration.md).
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! `weave compose setup`: writes the override file that puts the networks of a Compose project on weave (docs/compose.md).
+//! `weave compose setup`: writes the override file that puts the networks of a Compose project on weave (docs/reference/compose.md).
 //!
 //! The file names only drivers and links. The plugin learns each network's name and `internal` from Docker, so the file stays right
 //! under any project name. Options of the IPAM driver could not carry them: Compose 2.40 discards those.
@@ -150,7 +150,7 @@ fn pool(report: &Report) -> Result<Cidr, Failure> {
     network::pool(range, default_subnet).ok_or_else(|| {
         failure!(
             "This cluster has no addresses for named networks: its default subnet is the whole range {range}.\n\
-             Run this on every host (docs/networks.md):\n  weave options set --ipalloc-default-subnet {lower}\n  weave restart"
+             Run this on every host (docs/reference/networks.md):\n  weave options set --ipalloc-default-subnet {lower}\n  weave restart"
         )
     })
 }

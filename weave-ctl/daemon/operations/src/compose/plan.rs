@@ -137,7 +137,7 @@ impl Plan {
         for (option, value) in &network.driver_opts {
             let is_off = weave_types::boolean(value) == Some(false);
             let instead = match option.trim_start_matches("com.docker.network.bridge.") {
-                "enable_icc" if is_off => "a network policy (docs/policy.md)",
+                "enable_icc" if is_off => "a network policy (docs/reference/policy.md)",
                 "enable_ip_masquerade" if is_off && !network.internal => "'internal: true'",
                 "host_binding_ipv4" if value != "0.0.0.0" => "an address in each entry of 'ports'",
                 own if own.starts_with("works.weave.") => continue,

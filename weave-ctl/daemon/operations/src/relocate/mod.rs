@@ -1,4 +1,4 @@
-//! `weave move`: moves a running podman container to another host with its addresses and connections (docs/services.md).
+//! `weave move`: moves a running podman container to another host with its addresses and connections (docs/reference/services.md).
 //!
 //! The checkpoint travels by SSH, because membership in the cluster must not be enough to run programs on a host.
 //!

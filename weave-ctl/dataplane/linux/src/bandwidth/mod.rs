@@ -1,4 +1,4 @@
-//! Bandwidth limits of containers (docs/services.md). The host enforces them, so that no container can change them:
+//! Bandwidth limits of containers (docs/reference/services.md). The host enforces them, so that no container can change them:
 //!
 //! ```text
 //! to the container:    bridge ─▶ token bucket of the port ─▶ container

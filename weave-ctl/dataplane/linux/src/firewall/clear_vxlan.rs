@@ -1,4 +1,4 @@
-//! Rules that drop unencrypted VXLAN on a host with a password (docs/encryption.md). They are part of the table of
+//! Rules that drop unencrypted VXLAN on a host with a password (docs/reference/encryption.md). They are part of the table of
 //! [`super::mesh_ports`], and so exist before the VXLAN port opens. They remain in effect when another program deletes
 //! the IPsec policies, as IKE daemons do when they start.
 

@@ -1,4 +1,4 @@
-//! Firewall rules that restrict access to the mesh ports to other hosts and to root on this host (docs/isolation.md).
+//! Firewall rules that restrict access to the mesh ports to other hosts and to root on this host (docs/reference/isolation.md).
 //!
 //! VXLAN and sleeve identify a peer by its source address. Local users, and through NAT also containers and networks
 //! behind this host, send with the address of this host and could impersonate the peer. The nftables table `inet weave`

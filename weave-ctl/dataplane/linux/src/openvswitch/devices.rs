@@ -1,4 +1,4 @@
-//! Network devices of weave's Open vSwitch datapath (docs/ovs.md). The datapath's device is a port of the bridge; the
+//! Network devices of weave's Open vSwitch datapath (docs/reference/ovs.md). The datapath's device is a port of the bridge; the
 //! VXLAN devices and the TAP device of sleeve are ports of the datapath.
 
 use std::io;

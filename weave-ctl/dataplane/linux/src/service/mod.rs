@@ -1,4 +1,4 @@
-//! Port forwarding into and out of the weave network (`weave service`, docs/services.md): definitions of services, and
+//! Port forwarding into and out of the weave network (`weave service`, docs/reference/services.md): definitions of services, and
 //! their NAT rules, routes and connection tracking entries.
 
 pub mod conntrack;

@@ -5,7 +5,7 @@
 //! **Most packets need no hash look-up.** Each CPU caches the outcome of source validation and of both tables for a
 //! pair of containers, with the finished outer header (`weave-ebpf/src/flow_cache.rs`). Every change of a map
 //! replaces one generation number, which invalidates all entries at once. Network policy and the packet's length are
-//! checked each time. On netkit (docs/kernels.md), this shortcut runs inside the container's interface.
+//! checked each time. On netkit (docs/reference/kernels.md), this shortcut runs inside the container's interface.
 //!
 //! **Only the daemon writes to its BPF maps.** Every second it compares them with its own copy and repairs entries
 //! that other programs have changed (`table.rs`). Of the MAC addresses it restores those of this host's containers;

@@ -1,4 +1,4 @@
-//! Open vSwitch as a back end of the fast path (docs/ovs.md): the kernel's module, without `ovs-vswitchd`.
+//! Open vSwitch as a back end of the fast path (docs/reference/ovs.md): the kernel's module, without `ovs-vswitchd`.
 //!
 //! `rules` decides what happens to a frame, and `flows` stores these decisions within the limits of `quota`; these
 //! three modules do no I/O. `kernel` writes the flows to the kernel, in the format of `encoding`. The thread in

@@ -85,7 +85,7 @@ fn bind(sleeve: &Socket, count: u32) -> io::Result<RawSocket> {
     }
     sockopt::set_freebind(&socket)?;
     sockopt::set(&socket, libc::SOL_UDP, UDP_ENCAP, UDP_ENCAP_ESPINUDP)?;
-    // No `UDP_GRO`: GRO ignores the filter, and would hand packets of sleeve to ESP (docs/encryption.md).
+    // No `UDP_GRO`: GRO ignores the filter, and would hand packets of sleeve to ESP (docs/reference/encryption.md).
     // The filter comes first, so that the new socket never gets a packet of sleeve.
     attach_filter(sleeve, count)?;
     socket.bind(&address.into())?;

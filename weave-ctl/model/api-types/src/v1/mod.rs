@@ -1,4 +1,4 @@
-//! Version 1 of the HTTP API (docs/api.md).
+//! Version 1 of the HTTP API (docs/reference/api.md).
 //!
 //! Each request type implements [`Operation`], which gives its route, who may send it, and the type of its response. The
 //! daemon's router, the client and the OpenAPI description are all derived from that. Responses are data; their `Display`

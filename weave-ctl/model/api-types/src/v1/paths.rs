@@ -1,4 +1,4 @@
-//! The paths from this host to each peer (docs/monitoring.md).
+//! The paths from this host to each peer (docs/reference/monitoring.md).
 
 use std::net::SocketAddr;
 

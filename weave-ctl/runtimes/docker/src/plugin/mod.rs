@@ -63,7 +63,7 @@ pub(crate) enum Refusal {
     #[error(
         "this network would not be separate from others, because the default network leaves no addresses for named \
          networks. Give every host a smaller ipalloc-default-subnet (see 'Add a pool to an existing cluster' in \
-         docs/networks.md). To share the default network instead, use the network weave, or give --subnet {0}"
+         docs/reference/networks.md). To share the default network instead, use the network weave, or give --subnet {0}"
     )]
     NoPool(Cidr),
     #[error("{0} is outside the network's subnet, which 'weave network ls' shows")]

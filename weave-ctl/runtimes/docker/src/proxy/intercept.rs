@@ -85,7 +85,7 @@ impl Proxy {
         let text = format!(
             "weave's proxy does not attach containers on the Docker network {network}. Those that are not on the \
              network weave as well reach no other host. To put all services of a Compose file there: run 'down', and add \
-             'networks: {{default: {{external: true, name: weave}}}}' (docs/compose.md)"
+             'networks: {{default: {{external: true, name: weave}}}}' (docs/reference/compose.md)"
         );
         // Compose 1 does not print Docker's warnings.
         tracing::warn!(error = %text, "container not attached");

@@ -1,4 +1,4 @@
-//! Docker networks of `weave network create` and `weave network rm` (docs/networks.md).
+//! Docker networks of `weave network create` and `weave network rm` (docs/reference/networks.md).
 
 use hyper::Method;
 use serde::Deserialize;
