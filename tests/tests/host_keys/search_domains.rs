@@ -59,6 +59,7 @@ fn a_member_hides_no_outside_name_through_a_search_list() {
         engine.sh(&format!(
             "run() {{ docker run -d --stop-signal KILL --name \"$@\" box sleep 100000; }}
              run plugin --net weave --dns {upstream} --dns-search corp.example --dns-search apps.example
+             run sandbox --net weave --dns {upstream} --dns-search weave.local --dns-opt ndots:2 -l weave.egress=example.dev
              run bridged $(weave-ctl dns-args) --dns-search corp.example --dns-opt ndots:2"
         ))?;
         // The member has registered this name last.
@@ -70,7 +71,8 @@ fn a_member_hides_no_outside_name_through_a_search_list() {
                 wait_resolved(&engine, container, name, OUTSIDE)?;
             }
         }
-        admin.weave(&["grant", "h2", "--domain", "intranet"])?.ok()?;
+        wait_resolved(&engine, "sandbox", "example.dev", OUTSIDE)?;
+admin.weave(&["grant", "h2", "--domain", "intranet"])?.ok()?;
         wait_resolved(&engine, "plugin", "intranet", own[2])
     });
 }

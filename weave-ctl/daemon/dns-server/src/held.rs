@@ -2,6 +2,7 @@
 //! their client's egress rules.
 
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::SeedableRng as _;
@@ -11,7 +12,6 @@ use tokio::time::{Instant, sleep};
 use super::answer::{ResponseBuilder, Verdict, put_error, put_servfail};
 use super::egress::Restriction;
 use super::server::Shared;
-use super::shadowing::OutsideNames;
 use super::tcp::resolve_upstream;
 use crate::wire::{Transport, rcode};
 
@@ -52,8 +52,7 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
                 continue;
             }
         };
-        let mut outside = &*shared.outside;
-        let unchecked = OutsideNames::default();
+        let outside = &*shared.outside;
         if let Some(sandbox) = restricted.as_mut().filter(|client| client.rules.is_sandbox()) {
             let search = outside.search_list(&shared.zone.read(), client.asker);
             let find_synonym = |rules: &_, name: &str| shared.listed_synonym(client.asker, rules, name);
@@ -67,8 +66,7 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
                     return response;
                 }
             }
-            // The check would ask for names that the sandbox does not list.
-            outside = &unchecked;
+            builder.sandbox = Some(Arc::clone(&sandbox.rules));
         }
         let verdict = builder.answer(&request.message, &shared.zone.read(), outside, client, &mut out);
         shared.counters.count(verdict);

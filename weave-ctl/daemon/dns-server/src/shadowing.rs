@@ -14,6 +14,7 @@ use weave_names::containers::Asker;
 use weave_names::resolve::Wanted;
 use weave_names::search::{OutsideName, SearchList};
 use weave_names::zone::{self, Answer, Zone};
+use weave_policy::domains::NameRules;
 
 use crate::upstream::{Upstream, lock};
 use crate::wire::{self, Response, Transport, rcode};
@@ -53,6 +54,7 @@ impl OutsideNames {
         zone: &Zone,
         wanted: Wanted<'_>,
         asker: Asker,
+        sandbox: Option<&NameRules>,
         answers: &mut Vec<Answer>,
     ) -> Vec<OutsideName> {
         if self.host.is_none()
@@ -76,6 +78,8 @@ impl OutsideNames {
             return Vec::new();
         }
         let mut names = search.hidden_by(&head, &domain);
+        // A name that a sandbox does not list can't be meant, and must not leave the host.
+        names.retain(|outside| sandbox.is_none_or(|rules| rules.may_resolve(&outside.name)));
         let known = lock(&self.known);
         if names
             .iter()
