@@ -1,5 +1,6 @@
 //! What `weave reset` destroys, and the question whether to go on. All of it is known without a daemon.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
     let directories = saved::directories(&env.paths, None);
     let mut losses = containers(env).await?;
     losses.extend(of_dependent_containers(env).await);
+    losses.extend(sandboxes(env).await);
     if let Ok(Some(credentials)) = host_key::load(&directories) {
         losses.extend(membership(&credentials).map(str::to_owned));
         if credentials
@@ -50,8 +52,12 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
 }
 
 /// Names what the user has set up on this host, for a reset that does not ask.
-pub(super) fn report(env: &Env) {
-    for item in Inventory::read(&env.paths).items {
+pub(super) async fn report(env: &Env) {
+    for item in Inventory::read(&env.paths)
+        .items
+        .into_iter()
+        .chain(sandboxes(env).await)
+    {
         note(&format!("NOTE: {item} is removed."));
     }
 }
@@ -60,6 +66,23 @@ pub(super) fn report(env: &Env) {
 pub(super) async fn of_dependent_containers(env: &Env) -> Vec<String> {
     let engine = stop::plugin_record(env).docker;
     weave_daemon::standby::container_losses(&env.paths.run_dir, &engine).await
+}
+
+async fn sandboxes(env: &Env) -> BTreeSet<String> {
+    let records = container::all_records(&env.client().without_waiting(), TIMEOUT).await;
+    let mut losses = BTreeSet::new();
+    for container in records.into_iter().map(|record| record.container) {
+        if container
+            .labels
+            .is_some_and(|labels| labels.workload.egress.is_some())
+        {
+            losses.insert(format!(
+                "the limit that the label weave.egress puts on the running container {}",
+                container.name
+            ));
+        }
+    }
+    losses
 }
 
 async fn containers(env: &Env) -> Result<Vec<String>, Failure> {

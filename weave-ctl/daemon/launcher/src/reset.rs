@@ -55,7 +55,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     if settings.asks_first {
         losses::confirm(env).await?;
     } else {
-        losses::report(env);
+        losses::report(env).await;
     }
     let client = env.client().without_waiting();
     let limit = if running { STOP_TIMEOUT } else { Duration::ZERO };
