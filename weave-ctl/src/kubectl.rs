@@ -12,10 +12,12 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Stdio};
 
-use tokio::net::{TcpListener, UnixStream};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use weave_api::http::READER_SOCKET;
+use weave_api_types::v1;
 
 use crate::{Command, Env, Failure, Outcome, dispatch, note, output, parse};
 
@@ -167,10 +169,30 @@ pub(crate) async fn relay(env: &Env) -> Outcome {
         connections.spawn(async move {
             match UnixStream::connect(&socket).await {
                 Ok(mut daemon) => drop(tokio::io::copy_bidirectional(&mut client, &mut daemon).await),
-                Err(error) => note(&format!("cannot connect to {}: {error}", socket.display())),
+                Err(error) => {
+                    note(&format!("cannot connect to {}: {error}", socket.display()));
+                    let _gone = refuse(client).await;
+                }
             }
         });
     }
+}
+
+/// Says that the daemon is down. A command that gets no answer would look for the cause on the workstation.
+async fn refuse(mut client: TcpStream) -> io::Result<()> {
+    const TEXT: &str = "weave is not running on the node of the pod weave-reader-0. See 'kubectl -n kube-system get pods -o wide'.";
+    client.read_u8().await?;
+    let body = serde_json::to_string(&v1::ErrorCode::NotReady.error(TEXT))?;
+    let response = format!(
+        "HTTP/1.1 502 Bad Gateway\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    client.write_all(response.as_bytes()).await?;
+    client.shutdown().await?;
+    // Unread data would make the kernel reset the connection.
+    tokio::io::copy(&mut client, &mut tokio::io::sink())
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

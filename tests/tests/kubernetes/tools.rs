@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 
 use anyhow::{Result, ensure};
 use serde_json::json;
-use weave_tests::kubernetes::{Cluster, Pod, contrib, eventually, pod_spec};
+use weave_tests::kubernetes::{Cluster, PORT, Pod, contrib, eventually, pod_spec};
 use weave_tests::process::{self, LIMIT};
 
 use super::policy::{KUBELET, SILENCE, admin_policy, check_blocked, connect};
@@ -81,6 +81,28 @@ impl<'a> Workstation<'a> {
         ping("kubernetes.default.svc:443", "\nOK")?;
         ping(&format!("{}:8080", web.name), "has no port 8080")?;
         ping("wrong:8080", "nothing listens on 9999")?;
+
+        let named = |name: &str, spec| json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
+        let alias = json!({"type": "ExternalName", "externalName": "wrong.default.svc.cluster.local"});
+        let local = json!({"selector": {"name": web.name}, "ports": [{"port": PORT}], "internalTrafficPolicy": "Local"});
+        self.cluster
+            .apply(&[named("alias", alias), named("local", local)])?;
+        ping("alias:8080", "nothing listens on 9999")?;
+        let local_ip = self
+            .cluster
+            .kubectl("get service/local --output=jsonpath={.spec.clusterIP}")?;
+        for command in ["ping", "policy check"] {
+            for to in ["local", &local_ip] {
+                self.expect(
+                    &format!("kubectl weave {command} {} {to}:{PORT} 2>&1", client.name),
+                    "internalTrafficPolicy",
+                )?;
+            }
+        }
+        self.expect(
+            &format!("kubectl weave policy check {} local:{PORT}", web.name),
+            "allowed",
+        )?;
         Ok(())
     }
 

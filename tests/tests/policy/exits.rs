@@ -1,5 +1,6 @@
 //! Interfaces that Docker gives an attached container, and its published ports (control.md 6.9).
 
+use std::fs;
 use std::net::{SocketAddr, UdpSocket};
 
 use anyhow::ensure;
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
 use weave_tests::compose::{in_project, write_file};
 use weave_tests::echo::Server;
-use weave_tests::engine::GATEWAY;
+use weave_tests::engine::{self, Engine, GATEWAY};
 use weave_tests::lab::netns;
 use weave_tests::policy::{apply, deny_egress, network_policy, run_with_file};
 use weave_tests::process::{LIMIT, wait_for};
@@ -174,7 +175,72 @@ fn published_ports_judge_the_real_client() {
         wait_for("the denial on another host", LIMIT, || other.weave(&["policy", "check", OTHER, &frontend])?.fails_with(2).map(Some))?;
         site.engine.sh("docker rm -f db")?;
         let _successor = site.run("successor", "--publish=8080:80")?;
-        reach(&guests[2].netns, &frontend).map(drop)
+        reach(&guests[2].netns, &frontend)?;
+
+        let _db = site.run("db", "--net=weave --publish=8081:80")?;
+        let frontend = format!("{}:8081", host.address());
+        check_closed(&guests[2].netns, &[&frontend])?;
+        site.engine.sh("weave-ctl stop && docker rm -f db")?;
+        let _on_host = Server::start(host.netns(), 8081, "server")?;
+        reach(site.outside.netns(), &frontend).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_denial_holds_at_a_port_that_another_host_publishes() {
+    plan(2).test("pol-far-port", |lab| {
+        let site = Site::start(lab)?;
+        let host = site.engine.host();
+        let _clients = [site.run("web", "--net=weave")?, site.run("job", "--net=weave")?];
+        let other = Engine::start(lab.host(2)?)?;
+        other.launch(&["--allow-inspection", &host.address().to_string()])?;
+        other.run_with(
+            "box",
+            &["--name=db", "--label=app=db", "--net=weave", "--publish=8080:80"],
+        )?;
+        let _server = Server::start(&other.netns_of("db")?, 80, "server")?;
+        let frontend = SocketAddr::new(other.host().address(), 8080).to_string();
+
+        apply(host, &[deny_egress("job", "db")])?;
+        site.expect("web", &[&frontend], &[])?;
+        site.expect("job", &[], &[&frontend])?;
+        site.wait_printed("flows --denied job", &["8080/tcp DENIED"])?;
+
+        let mut denial = deny_egress("db", "web");
+        let from = denial["spec"]["egress"][0]["to"].take();
+        denial["spec"]["egress"] = json!([]);
+        denial["spec"]["ingress"] = json!([{"action": "Deny", "from": from}]);
+        apply(host, &[denial])?;
+        site.expect("job", &[&frontend], &[])?;
+        site.expect("web", &[], &[&frontend])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_container_with_rules_does_not_start_if_the_daemon_dies_meanwhile() {
+    plan(1).test("pol-dying", |lab| {
+        let site = Site::start(lab)?;
+        let host = site.engine.host();
+        apply(host, &[only_site("db")])?;
+        let runtime = engine::directory(host)?.join("runtime");
+        let script = fs::read_to_string(&runtime)?;
+        for label in ["app=db", "weave.egress=example.org"] {
+            let run = format!("docker run --rm -l {label} --net weave box sh -c 'echo started' || true");
+            ensure!(site.engine.sh(&run)? == "started\n", "{label} does not start");
+
+            // Before Docker 28, the runtime is called after the plugin's last answer.
+            let kill = format!("kill -KILL {}; exec runc", host.reported_pid()?);
+            fs::write(&runtime, script.replace("exec runc", &kill))?;
+            ensure!(
+                site.engine.sh(&run)?.is_empty(),
+                "{label} has started without weave"
+            );
+            fs::write(&runtime, &script)?;
+            site.launch()?;
+        }
+        Ok(())
     });
 }
 

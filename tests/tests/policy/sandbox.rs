@@ -63,6 +63,8 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
         site.expect("box", &["example.org:443", "a.b.example.com:443", "db:80"], &by_address.each_ref().map(String::as_str))?;
         let by_name = ["example.org:80", "example.com:443", "secret.example.org:443", "web:80", "private.example.com:443", "metadata.example.com:443"];
         site.expect("box", &[], &by_name)?;
+        host.sh("ip route add local 198.18.1.0/24 dev lo")?;
+        site.expect("box", &[], &["many.example.com:443"])?;
         let rows = ["box secret.example.org 53/udp DENIED", "box example.org 80/tcp DENIED", "names don't open private"];
         site.wait_printed("flows --denied box", &rows)?;
 

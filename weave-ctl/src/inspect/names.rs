@@ -7,7 +7,7 @@ use weave_api_types::v1::policy::CheckConnection;
 use weave_client::within;
 use weave_inspect::messages::{ClusterView, Container, Wanted};
 use weave_inspect::resolve::Unresolved;
-use weave_inspect::services::Call;
+use weave_inspect::services::{Broken, Call};
 use weave_policy::workload::Port;
 
 use crate::{Env, Failure, container, note};
@@ -85,42 +85,22 @@ impl<'a> Resolver<'a> {
     ) -> Result<Vec<CheckConnection>, Failure> {
         let clients = self.resolve(from, None).await?;
         let near = clients.first().map(|client| client.end.namespace.as_str());
-        let servers = match self.call(to, near, port).await? {
-            Some(call) => Vec::from_iter(call.backends.iter().map(|backend| {
-                (
-                    at_address(backend.ip()),
-                    Port {
-                        number: backend.port(),
-                        ..port
-                    },
-                )
-            })),
-            None => Vec::from_iter(self.resolve(to, near).await?.into_iter().map(|one| (one, port))),
-        };
-        let choose = |own: &[IpAddr], others: &[IpAddr], name: &str| {
-            let fits = |address: &&IpAddr| others.iter().any(|other| other.is_ipv4() == address.is_ipv4());
-            let address = own.iter().find(fits).or(own.first());
-            address.map_or_else(|| name.to_owned(), IpAddr::to_string)
-        };
-        let ends = pairs(&clients, &servers)
-            .into_iter()
-            .map(|(client, (server, port))| CheckConnection {
-                from: choose(&client.facing(server).addresses, &server.addresses, from),
-                to: choose(&server.facing(client).addresses, &client.addresses, to),
-                names: server.lookup_names(to),
-                port: (*port).into(),
-            });
-        Ok(ends.collect())
-    }
-
-    /// Returns the call to the Kubernetes Service that has this name. The daemon follows a ClusterIP itself.
-    async fn call(&mut self, text: &str, near: Option<&str>, port: Port) -> Result<Option<Call>, Failure> {
-        if text.parse::<IpAddr>().is_ok() {
-            return Ok(None);
+        let mut to = to.to_owned();
+        // The daemon follows a ClusterIP itself.
+        if to.parse::<IpAddr>().is_err() {
+            let view = self.view().await?;
+            let near = near.unwrap_or_default();
+            to = view.follow_aliases(&to, near).to_owned();
+            if let Some(call) = view.call(&to, near, port) {
+                let connections = call.and_then(|call| to_backends(view, &call, (from, &clients), port));
+                return connections.map_err(|broken| failure!("{}. See '{}'.", broken.what, broken.run));
+            }
         }
-        let call = self.view().await?.call(text, near.unwrap_or_default(), port);
-        call.transpose()
-            .map_err(|broken| failure!("{}. See '{}'.", broken.what, broken.run))
+        let servers = self.resolve(&to, near).await?;
+        let ends = pairs(&clients, &servers).into_iter();
+        Ok(ends
+            .map(|(client, server)| connection((from, client), (&to, server), port))
+            .collect())
     }
 
     async fn view(&mut self) -> Result<&ClusterView, Failure> {
@@ -165,6 +145,53 @@ impl<'a> Resolver<'a> {
             .map(|one| one.id)
             .collect()
     }
+}
+
+/// Returns the connection between two ends, each with the name by which the user has called it.
+fn connection(
+    (from, client): (&str, &Container),
+    (to, server): (&str, &Container),
+    port: Port,
+) -> CheckConnection {
+    let choose = |own: &[IpAddr], others: &[IpAddr], name: &str| {
+        let fits = |address: &&IpAddr| others.iter().any(|other| other.is_ipv4() == address.is_ipv4());
+        let address = own.iter().find(fits).or(own.first());
+        address.map_or_else(|| name.to_owned(), IpAddr::to_string)
+    };
+    CheckConnection {
+        from: choose(&client.facing(server).addresses, &server.addresses, from),
+        to: choose(&server.facing(client).addresses, &client.addresses, to),
+        names: server.lookup_names(to),
+        port: port.into(),
+    }
+}
+
+/// Returns the connections to the backends of a Kubernetes Service. Beyond [`MAX_PAIRS`], each further client gets only one.
+fn to_backends(
+    view: &ClusterView,
+    call: &Call,
+    (from, clients): (&str, &[Container]),
+    port: Port,
+) -> Result<Vec<CheckConnection>, Broken> {
+    let mut all = Vec::new();
+    for client in clients {
+        let mut backends = view.backends_for(call, client)?;
+        if all.len() >= MAX_PAIRS {
+            backends.truncate(1);
+        }
+        for backend in backends {
+            let port = Port {
+                number: backend.port(),
+                ..port
+            };
+            all.push(connection(
+                (from, client),
+                (&call.service, &at_address(backend.ip())),
+                port,
+            ));
+        }
+    }
+    Ok(all)
 }
 
 fn at_address(address: IpAddr) -> Container {

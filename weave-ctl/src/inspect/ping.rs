@@ -1,5 +1,6 @@
 //! `weave ping`: its arguments, output and exit status.
 
+mod fault;
 mod idle;
 mod trace;
 
@@ -9,7 +10,8 @@ use weave_doctor::Severity;
 use weave_inspect::messages::{ContainerState, Wanted};
 use weave_policy::workload::Port;
 
-use self::trace::{Attempt, Cause, ECHO, LaterView, Trace, UDP};
+use self::fault::Cause;
+use self::trace::{Attempt, ECHO, LaterView, Trace, UDP};
 use super::{names, query_cluster, wrapped};
 use crate::terminal::{Format, Terminal};
 use crate::{Env, Failure, Outcome, out};

@@ -77,6 +77,18 @@ impl Mesh {
         distinct(in_use.into_iter().chain(others), MAX_CANDIDATES)
     }
 
+    /// Returns the addresses at which this peer or others have been connected to a peer. Unlike those that it announces, it can't
+    /// choose these freely.
+    #[must_use]
+    pub fn observed_addresses_of(&self, peer: PeerName) -> Vec<SocketAddr> {
+        let mut all = Vec::from_iter(self.reported_addresses_of(peer, &self.targets.ports(&self.links())));
+        if let Some(known) = self.address_book.get(peer) {
+            all.extend(known.dialled);
+            all.extend(&known.addresses);
+        }
+        distinct(all, MAX_CANDIDATES)
+    }
+
     /// Returns whether discovery is on, the connection limit has room for this peer, and a partial mesh has chosen it. A
     /// peer that is reachable in no other way is always wanted.
     #[must_use]

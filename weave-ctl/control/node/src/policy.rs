@@ -715,6 +715,7 @@ impl Policy {
             world.ports.insert(ifindex, local);
         }
         self.add_secondary_ports(&mut world);
+        members::add_published_ports(context, records, &mut world);
         // The last sandbox must not escape by deleting the interface that has its labels.
         let has_orphan = world
             .ports

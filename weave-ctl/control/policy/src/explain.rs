@@ -441,10 +441,19 @@ fn choose_ends(
 
 /// Returns the checks that follow the client's own if the destination is a published port.
 fn behind_published_port(world: &World, [source, frontend]: [IpAddr; 2], port: Port) -> Option<Vec<Check>> {
+    if let Some((direction, destination, port)) = world.denial_elsewhere(source, (frontend, port)) {
+        return Some(vec![Check {
+            direction,
+            source,
+            destination,
+            port,
+            is_direct: false,
+        }]);
+    }
     let (destination, port) = world.published_at(frontend, port)?;
     let mut checks = Vec::new();
     if !world.addresses_beside(destination).contains(&source) {
-        let direction = if world.admin_denies(source, destination, port) {
+        let direction = if world.admin_denies(Direction::Egress, [source, destination], port) {
             Direction::Egress
         } else {
             Direction::Ingress

@@ -402,6 +402,7 @@ impl Cluster {
                             namespace: namespace.clone(),
                             name: name.clone(),
                             backends: Vec::new(),
+                            is_node_local: service.is_node_local && service.addresses.contains(&address),
                         });
                         frontend.backends.push((backend.ip(), with(backend.port())));
                     }
@@ -412,6 +413,8 @@ impl Cluster {
                 name: name.clone(),
                 addresses: service.addresses.clone(),
                 ports,
+                is_node_local: service.is_node_local,
+                external_name: service.external_name.clone(),
                 endpoints: slices.iter().flat_map(|slice| &slice.ready).copied().collect(),
             });
         }

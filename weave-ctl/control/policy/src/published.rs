@@ -1,9 +1,11 @@
-//! Ports that Docker publishes on this host (control.md 6.9).
+//! Ports that Docker publishes (control.md 6.9).
 //!
 //! Docker translates most connections to them, so the container's port sees the real client. Those of local containers and of
 //! IPv6 clients end at `docker-proxy` instead, which connects again as the host. They are judged before they reach it.
+//!
+//! A container on another host arrives with the address of that host. So its own host applies the denials of the tier `Admin`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,11 +13,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::Direction;
 use crate::block::Block;
-use crate::document::{Peer, Tier, join};
+use crate::document::{Action, Peer, Tier, join};
 use crate::netfilter::family;
 use crate::rules::{Decision, RuleSet};
-use crate::workload::Port;
+use crate::workload::{Port, has_ports};
 use crate::world::{Remote, World};
+
+/// Maximum number of a container's published ports that other hosts follow. IPv4 and IPv6 count separately.
+const MAX_ANNOUNCED: usize = 128;
 
 /// Port of a container at an address of its host (`docker run --publish`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -26,7 +31,69 @@ pub struct PublishedPort {
     pub target: Port,
 }
 
+/// Returns the ports of one container that concern other hosts.
+#[must_use]
+pub fn announced(all: &[PublishedPort]) -> Vec<PublishedPort> {
+    let is_reachable =
+        |port: &PublishedPort| has_ports(port.target.protocol) && !port.frontend.ip().is_loopback();
+    let mut ports = Vec::from_iter(all.iter().copied().filter(is_reachable));
+    ports.sort_by_key(|port| port.frontend.port());
+    ports.truncate(MAX_ANNOUNCED);
+    ports
+}
+
 impl World {
+    /// Returns whether any rule of the tier `Admin` denies something.
+    #[must_use]
+    pub fn has_admin_denials(&self) -> bool {
+        let policies = self.documents.iter().flat_map(|document| &document.policy);
+        let mut rules = policies.flat_map(|policy| policy.rules.iter().flatten());
+        rules.any(|rule| rule.tier == Tier::Admin && rule.action == Action::Deny)
+    }
+
+    /// Adds the ports that another host, which has the addresses `host`, publishes for its container at `server`.
+    pub fn add_published_elsewhere(
+        &mut self,
+        host: &BTreeSet<IpAddr>,
+        server: IpAddr,
+        ports: &[PublishedPort],
+    ) {
+        for PublishedPort { frontend, target } in announced(ports) {
+            let port = Port {
+                number: frontend.port(),
+                ..target
+            };
+            for &address in host.difference(&self.host) {
+                let is_wildcard = frontend.ip().is_unspecified() && frontend.is_ipv4() == address.is_ipv4();
+                if is_wildcard || frontend.ip() == address {
+                    // Hosts behind one NAT share an address.
+                    self.published_elsewhere
+                        .entry((address, port))
+                        .or_default()
+                        .push((server, target));
+                }
+            }
+        }
+    }
+
+    /// Returns the server behind a port of another host from which a local container is kept, with the direction of the rule.
+    pub(crate) fn denial_elsewhere(
+        &self,
+        client: IpAddr,
+        frontend: (IpAddr, Port),
+    ) -> Option<(Direction, IpAddr, Port)> {
+        self.workload(client)?;
+        self.published_elsewhere
+            .get(&frontend)?
+            .iter()
+            .find_map(|&(server, port)| {
+                let mut directions = Direction::BOTH.into_iter();
+                let direction =
+                    directions.find(|direction| self.admin_denies(*direction, [client, server], port))?;
+                Some((direction, server, port))
+            })
+    }
+
     /// Returns the weave address of the container that is published at an address and port of this host, and its own port.
     #[must_use]
     pub fn published_at(&self, address: IpAddr, port: Port) -> Option<(IpAddr, Port)> {
@@ -39,22 +106,63 @@ impl World {
         Some((*server, published.target))
     }
 
-    /// Returns whether a rule of the tier `Admin` keeps the container at `client` from a server. Its other egress rules apply to
-    /// the address that it has connected to.
-    pub(crate) fn admin_denies(&self, client: IpAddr, server: IpAddr, port: Port) -> bool {
-        let Some(workload) = self.workload(client) else {
+    /// Returns whether a rule of the tier `Admin` keeps a client from a server. The client's other egress rules apply to the
+    /// address that it has connected to.
+    pub(crate) fn admin_denies(
+        &self,
+        direction: Direction,
+        [client, server]: [IpAddr; 2],
+        port: Port,
+    ) -> bool {
+        let (own, other) = match direction {
+            Direction::Egress => (client, server),
+            Direction::Ingress => (server, client),
+        };
+        let Some(workload) = self.workload(own) else {
             return false;
         };
-        let set = RuleSet::for_forwarding(self, workload, Direction::Egress);
-        matches!(set.decide_for(&self.remote(server), port), Decision::Denied(at) if set.rules[at].rule.tier == Tier::Admin)
+        let set = RuleSet::for_forwarding(self, workload, direction);
+        matches!(set.decide_for(&self.remote(other), port), Decision::Denied(at) if set.rules[at].rule.tier == Tier::Admin)
     }
+}
+
+/// Returns the chain of an `inet` table that closes published ports of other hosts to local containers; `None` if all are open.
+#[must_use]
+pub fn chain_for_other_hosts(world: &World) -> Option<String> {
+    let mut closed = BTreeMap::<_, Vec<String>>::new();
+    for &client in world.ports.values().flat_map(|port| &port.addresses) {
+        for &(host, port) in world.published_elsewhere.keys() {
+            if host.is_ipv4() == client.is_ipv4() && world.denial_elsewhere(client, (host, port)).is_some() {
+                let element = format!("{client} . {host} . {} . {}", port.protocol, port.number);
+                closed.entry(family(client.into())).or_default().push(element);
+            }
+        }
+    }
+    if closed.is_empty() {
+        return None;
+    }
+    let mut text = "chain other_hosts {\ntype filter hook forward priority 10; policy accept;\nct direction reply accept\n".to_owned();
+    for (ip, elements) in closed {
+        let elements = elements.join(", ");
+        let _ = writeln!(
+            text,
+            "{ip} saddr . {ip} daddr . meta l4proto . th dport {{ {elements} }} counter drop"
+        );
+    }
+    Some(text + "}\n")
+}
+
+/// Returns the name of the chain with the published ports of one container, by the interface index of its port.
+#[must_use]
+pub fn chain_of(ifindex: u32) -> String {
+    format!("ports_of{ifindex}")
 }
 
 /// Returns the chains of an `inet` table that drop the forbidden clients of `docker-proxy`; `None` if there are none.
 #[must_use]
 pub fn chains(world: &World) -> Option<String> {
     let mut bodies = Vec::new();
-    let mut jumps = String::new();
+    let mut servers = BTreeMap::<String, String>::new();
     for (PublishedPort { frontend, target }, server) in &world.published {
         let Some(body) = client_rules(world, *server, *target, frontend.is_ipv4()) else {
             continue;
@@ -64,6 +172,9 @@ pub fn chains(world: &World) -> Option<String> {
             bodies.push(body);
             bodies.len() - 1
         });
+        let jumps = servers
+            .entry(chain_of(world.port_of(*server).unwrap_or_default()))
+            .or_default();
         if !frontend.ip().is_unspecified() {
             let _ = write!(jumps, "{} daddr {} ", family(frontend.ip().into()), frontend.ip());
         }
@@ -77,6 +188,11 @@ pub fn chains(world: &World) -> Option<String> {
     let mut text = String::new();
     for (number, body) in bodies.iter().enumerate() {
         let _ = writeln!(text, "chain published{number} {{\n{body}}}");
+    }
+    let mut jumps = String::new();
+    for (name, body) in servers {
+        let _ = writeln!(text, "chain {name} {{\n{body}}}");
+        let _ = writeln!(jumps, "jump {name}");
     }
     let _ = writeln!(
         text,
@@ -92,7 +208,8 @@ fn client_rules(world: &World, server: IpAddr, port: Port, is_ipv4: bool) -> Opt
     let own = world.addresses_beside(server);
     let is_denied = |client: &&IpAddr| {
         !own.contains(client)
-            && (is_refused(&world.remote(**client)) || world.admin_denies(**client, server, port))
+            && (is_refused(&world.remote(**client))
+                || world.admin_denies(Direction::Egress, [**client, server], port))
     };
     let containers = world.holders.keys().chain(world.secondary.keys());
     let (denied, allowed): (Vec<&IpAddr>, Vec<&IpAddr>) = containers

@@ -50,7 +50,7 @@ pub struct Endpoint {
     /// Names of the container's interfaces on which no rule can be enforced (control.md 6.9).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unfiltered: Vec<String>,
-    /// Ports that Docker publishes for the container. Other hosts are not told.
+    /// Ports that Docker publishes for the container. Other hosts are told of [some](crate::published::announced).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<crate::published::PublishedPort>,
 }

@@ -38,6 +38,9 @@ pub struct World {
     pub unfiltered: BTreeMap<IpAddr, Vec<String>>,
     /// Published ports of this host, each with a weave address of its container.
     pub published: BTreeMap<PublishedPort, IpAddr>,
+    /// Published ports of other hosts, by address and port there, each with a weave address and the port of its container.
+    /// Empty unless [`Self::has_admin_denials`].
+    pub published_elsewhere: BTreeMap<(IpAddr, Port), Vec<(IpAddr, Port)>>,
     /// Addresses of this host.
     pub host: BTreeSet<IpAddr>,
     /// Addresses of this host at which something needs no egress rule.
@@ -98,6 +101,8 @@ pub struct Frontend {
     pub name: String,
     /// Destinations to which kube-proxy translates it.
     pub backends: Vec<(IpAddr, Port)>,
+    /// Whether each node uses only its own backends.
+    pub is_node_local: bool,
 }
 
 /// Container that has an address.
@@ -356,6 +361,15 @@ impl World {
         self.may_have_sandboxes
             || self.enforced_on(None).is_some()
             || local.any(|workload| workload.egress.is_some())
+    }
+
+    /// Returns whether the port with this interface index is closed, or has rules that are not in audit mode.
+    #[must_use]
+    pub fn restricts_port(&self, ifindex: u32) -> bool {
+        match self.ports.get(&ifindex).and_then(|port| port.workload.as_deref()) {
+            None => self.closes_unknown(),
+            workload => self.enforced_on(workload).is_some(),
+        }
     }
 
     /// Returns the document that is generated from a container's label.

@@ -52,8 +52,8 @@ const POSTROUTING: Chain = Chain {
 /// Content of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guard {
-    /// Indices of the interfaces that may carry packets besides weave's own; `None` for all.
-    pub interfaces: Option<BTreeSet<u32>>,
+    /// Indices of the interfaces that may carry packets besides weave's own.
+    pub interfaces: BTreeSet<u32>,
     /// Whether unknown interfaces of any name are closed, and Docker's DNS server gets no queries. Those that are redirected to
     /// WeaveDNS are not affected.
     pub is_sandbox: bool,
@@ -86,11 +86,7 @@ impl Guard {
             let hook = nested(4, &[number(1, chain.hook), number(2, 0)]);
             let attributes = [text(1, TABLE), text(3, chain.name), hook, text(7, "filter")];
             all.push(command(kernel::NEW_CHAIN, libc::NLM_F_CREATE, &attributes));
-            all.extend(
-                self.interfaces
-                    .as_ref()
-                    .map(|known| chain.drop_unknown(known, self.is_sandbox)),
-            );
+            all.push(chain.drop_unknown(&self.interfaces, self.is_sandbox));
         }
         if self.is_sandbox {
             all.push(PREROUTING.drop_if(vec![

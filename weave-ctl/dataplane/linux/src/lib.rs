@@ -19,6 +19,7 @@ pub mod detach;
 pub mod driver;
 pub(crate) mod error;
 pub mod expose;
+pub mod file_lease;
 mod filter;
 pub mod firewall;
 pub mod gateway;

@@ -117,6 +117,13 @@ pub async fn all() -> Vec<Found> {
     tokio::task::spawn_blocking(list).await.unwrap_or_default()
 }
 
+/// Returns the namespaces of the processes of the container with this full ID. Reads all of `/proc`.
+pub async fn of_container(id: &str) -> Vec<Netns> {
+    let mut found = all().await;
+    found.retain(|one| one.runtime_id.as_deref() == Some(id));
+    found.iter().filter_map(|one| Some(one.open()?.ns)).collect()
+}
+
 /// Containers by the ID that a host's namespace has assigned to their namespaces (`Link::peer_nsid`).
 pub struct ByNsid<'a> {
     nl: &'a Netlink,

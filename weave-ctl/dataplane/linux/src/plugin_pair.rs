@@ -12,7 +12,9 @@ use super::{Mac, NetError, Netlink, Netns, arp, bridge, ipv6, pair};
 /// Name prefix of the host ends.
 pub const HOST_END: &str = "vethwl";
 /// Name prefix of the container ends before Docker renames them.
-const GUEST_END: &str = "vethwg";
+pub const GUEST_END: &str = "vethwg";
+/// Name prefix of the container ends that Docker must not find yet.
+const HIDDEN_END: &str = "vethwh";
 /// Name prefix of the interfaces in containers; Docker appends a number.
 pub const GUEST_PREFIX: &str = "ethwe";
 /// Number of characters of Docker's endpoint ID in interface names.
@@ -28,6 +30,35 @@ pub fn port(endpoint: &str) -> String {
 #[must_use]
 pub fn guest_end(port: &str) -> String {
     port.replacen(HOST_END, GUEST_END, 1)
+}
+
+fn hidden_end(port: &str) -> String {
+    port.replacen(HOST_END, HIDDEN_END, 1)
+}
+
+/// Renames the container end of `port`, so that Docker can't start the container.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn hide(nl: &Netlink, port: &str) -> Result<(), NetError> {
+    rename(nl, &guest_end(port), &hidden_end(port)).await
+}
+
+/// Undoes [`hide`]. Does nothing for other ports.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn reveal(nl: &Netlink, port: &str) -> Result<(), NetError> {
+    rename(nl, &hidden_end(port), &guest_end(port)).await
+}
+
+/// Unlike [`Netlink::rename`], this leaves the device down, or the host would use it.
+async fn rename(nl: &Netlink, from: &str, to: &str) -> Result<(), NetError> {
+    let Some(link) = nl.find_link(from).await? else {
+        return Ok(());
+    };
+    let change = LinkUnspec::new_with_index(link.index).name(to).build();
+    nl.change_link(&format!("rename {from} to {to}"), change).await
 }
 
 /// Creates a pair and adds the host end `port` to the bridge. `addrs`: addresses that Docker will set; the container may

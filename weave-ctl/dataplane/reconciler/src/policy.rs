@@ -34,6 +34,7 @@ use crate::handle::Shared;
 use crate::overlays::one_line;
 use denials::RecentDenials;
 use guards::Guards;
+pub use names::without_this_host;
 use routed::RoutedRules;
 
 /// Interval at which denied packets are read while the kernel has rules.

@@ -6,7 +6,10 @@ use std::net::{IpAddr, SocketAddr};
 use weave_policy::kubernetes::directory::{Directory, NodePort, Service};
 use weave_policy::workload::{Port, has_ports};
 
-use crate::messages::{ClusterView, End, FlowAggregate, Kind};
+use crate::messages::{ClusterView, Container, End, FlowAggregate, Kind};
+
+/// Longest chain of Services of the type `ExternalName` that is followed.
+const MAX_ALIASES: usize = 8;
 
 /// Where a pod's connection to a Service goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,7 +21,9 @@ pub struct Call {
     /// Whether the pod has to look the Service up.
     pub is_by_name: bool,
     /// Never empty.
-    pub backends: Vec<SocketAddr>,
+    backends: Vec<SocketAddr>,
+    /// Whether a pod reaches only the backends on its own node.
+    is_node_local: bool,
 }
 
 /// Reason why no connection to a Service can work.
@@ -34,12 +39,76 @@ impl ClusterView {
     /// that is a Service's.
     #[must_use]
     pub fn call(&self, text: &str, near: &str, port: Port) -> Option<Result<Call, Broken>> {
-        let service = self.kubernetes.as_ref()?.resolve(text, near)?;
+        let Some(service) = self.kubernetes.as_ref()?.resolve(text, near) else {
+            return self.in_other_namespace(text, near, port).map(Err);
+        };
         // A ClusterIP answers no ICMP, so the pods of that name are meant.
         if !has_ports(port.protocol) && self.resolve(text, Some(near)).is_ok() {
             return None;
         }
         Some(call(service, text.parse().ok(), port))
+    }
+
+    /// Explains that a short name is only that of another namespace's Service, which the pod's resolver does not find.
+    fn in_other_namespace(&self, text: &str, near: &str, port: Port) -> Option<Broken> {
+        let mut services = self.kubernetes.as_ref()?.services.iter();
+        let Service { namespace, .. } = services.find(|service| service.name == text)?;
+        let found = self.resolve(text, Some(near)).unwrap_or_default();
+        let is_near = found
+            .iter()
+            .any(|one| one.end.kind == Kind::Host || one.end.namespace == near);
+        if is_near || near.is_empty() || !has_ports(port.protocol) {
+            return None;
+        }
+        Some(Broken {
+            what: format!(
+                "the namespace {near} has no Service {text}; its pods must write {text}.{namespace}"
+            ),
+            run: format!("kubectl get services --all-namespaces --field-selector metadata.name={text}"),
+        })
+    }
+
+    /// Returns the name for which a Service of the type `ExternalName` stands, and any other text unchanged.
+    #[must_use]
+    pub fn follow_aliases<'a>(&'a self, text: &'a str, near: &str) -> &'a str {
+        let next = |name: &&str| {
+            self.kubernetes
+                .as_ref()?
+                .resolve(name, near)?
+                .external_name
+                .as_deref()
+        };
+        std::iter::successors(Some(text), next)
+            .take(MAX_ALIASES)
+            .last()
+            .unwrap_or(text)
+    }
+
+    /// Returns the backends to which the calls of one pod can go.
+    ///
+    /// # Errors
+    /// If there is none.
+    pub fn backends_for(&self, call: &Call, client: &Container) -> Result<Vec<SocketAddr>, Broken> {
+        let node_of = |address| match self.holder(address) {
+            Some(pod) => Some(&pod.host),
+            None => Some(&self.kubernetes.as_ref()?.node(address)?.0.name),
+        };
+        let mut backends = call.backends.clone();
+        if call.is_node_local
+            && let Some(home) = client.addresses.iter().find_map(|own| node_of(*own))
+        {
+            backends.retain(|backend| node_of(backend.ip()).is_none_or(|node| node == home));
+            if backends.is_empty() {
+                return Err(Broken {
+                    what: format!(
+                        "the Service {} has internalTrafficPolicy: Local, and no ready endpoint on {home}",
+                        call.service
+                    ),
+                    run: format!("kubectl get pods --all-namespaces --field-selector spec.nodeName={home}"),
+                });
+            }
+        }
+        Ok(backends)
     }
 
     /// Returns the aggregates with the ends that network policy judges, and a warning for each call that it cannot follow. A
@@ -162,6 +231,7 @@ fn call(service: &Service, address: Option<IpAddr>, port: Port) -> Result<Call, 
         service: format!("{namespace}/{name}"),
         frontends,
         is_by_name: address.is_none(),
+        is_node_local: service.is_node_local && !service.ports.is_empty(),
         backends,
     })
 }
@@ -220,7 +290,7 @@ mod tests {
 
     use super::*;
     use crate::history::tests::aggregate;
-    use crate::messages::{Container, Host};
+    use crate::messages::Host;
 
     fn tcp(number: u16) -> Port {
         Port { protocol: 6, number }
@@ -299,7 +369,12 @@ mod tests {
                 .unwrap()
                 .ends_with("no ready endpoint")
         );
-        assert_eq!(backends("web", "blog", tcp(80)), None);
+        assert!(
+            backends("web", "blog", tcp(80))
+                .unwrap()
+                .ends_with("must write web.shop")
+        );
+        assert_eq!(backends("web-1", "blog", tcp(80)), None);
         assert_eq!(
             backends(
                 "web",

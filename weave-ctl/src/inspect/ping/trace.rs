@@ -1,104 +1,34 @@
 //! Follows a connection from its name to its server, and stops at the first thing that fails.
 
+mod path;
+mod policy;
+mod service;
+
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use serde::Serialize;
 use tokio::sync::Mutex;
-use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict, Side};
-use weave_client::within;
 use weave_doctor::Code;
 use weave_inspect::messages::{
-    ClusterView, Container, ContainerState, Host, Kind, Outcome as Probed, PathKind, Probe, RunProbe,
-    Silence, Test, Wanted,
+    ClusterView, Container, ContainerState, Host, Kind, Outcome as Probed, Probe, RunProbe, Silence, Test,
+    Wanted,
 };
 use weave_inspect::resolve::Unresolved;
 use weave_inspect::services::Call;
 use weave_policy::workload::{Port, has_ports};
 use weave_types::hostname::Hostname;
 
-use crate::Failure;
+use self::policy::question;
+use super::fault::{Cause, Fault};
 use crate::client::Client;
 use crate::inspect::{TIMEOUT, call, latency, names, query_cluster};
-use crate::terminal::READ_TIMEOUT;
 
 pub(super) const ECHO: Port = Port {
     protocol: 1,
     number: 0,
 };
 pub(super) const UDP: u8 = 17;
-const DNS: Port = Port {
-    protocol: UDP,
-    number: 53,
-};
-
-/// Kind of a fault. Scripts rely on its name in kebab case.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum Cause {
-    UnknownName,
-    AmbiguousName,
-    NotTried,
-    HostDown,
-    Paused,
-    Disconnected,
-    WrongPassword,
-    OtherNetwork,
-    OtherSubnet,
-    NoRoute,
-    BrokenService,
-    EgressDenied,
-    IngressDenied,
-    UdpBlocked,
-    NothingListens,
-    Refused,
-    ForgedSource,
-    MtuLimitedPath,
-    NoAnswer,
-}
-
-impl Cause {
-    fn of_denial(side: &Side) -> Self {
-        if side.is_egress {
-            Self::EgressDenied
-        } else {
-            Self::IngressDenied
-        }
-    }
-}
-
-/// First thing that fails.
-#[derive(Debug, Serialize)]
-pub(super) struct Fault {
-    pub(super) cause: Cause,
-    pub(super) what: String,
-    pub(super) run: Vec<String>,
-}
-
-impl Fault {
-    fn new(cause: Cause, what: String, run: impl IntoIterator<Item: ToString>) -> Self {
-        let run = run.into_iter().map(|step| step.to_string()).collect();
-        Self { cause, what, run }
-    }
-
-    fn of_denial(side: &Side) -> Self {
-        let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
-        let advice =
-            "change the policy or the label that blocks it; 'weave policy show CONTAINER' lists all rules";
-        Self::new(
-            Cause::of_denial(side),
-            side.summary(),
-            near_miss.as_deref().into_iter().chain([advice]),
-        )
-    }
-}
-
-impl From<Failure> for Fault {
-    fn from(failure: Failure) -> Self {
-        Self::new(Cause::NotTried, failure.text, None::<&str>)
-    }
-}
 
 /// Connection to test.
 pub(super) struct Pair {
@@ -200,9 +130,9 @@ impl<'a> Trace<'a> {
     pub(super) fn pairs(&self, from: &str, to: &str, port: Port) -> Result<Vec<Pair>, Fault> {
         let clients = self.find(from, None)?;
         let near = clients.first().map(|one| one.end.namespace.as_str());
+        let to = self.view.follow_aliases(to, near.unwrap_or_default());
         if let Some(call) = self.view.call(to, near.unwrap_or_default(), port) {
-            let call = call.map_err(|broken| Fault::new(Cause::BrokenService, broken.what, [broken.run]))?;
-            return Ok(self.pairs_with_backends(&clients, &Arc::new(call), port));
+            return self.pairs_with_backends(&clients, &Arc::new(call?), port);
         }
         let found = self.find(to, near);
         let mut servers = match to.parse::<IpAddr>() {
@@ -224,90 +154,6 @@ impl<'a> Trace<'a> {
             servers.truncate(1);
         }
         Ok(pairs)
-    }
-
-    /// As [`Self::pairs`], for the backends of a Service.
-    fn pairs_with_backends(&self, clients: &[Container], call: &Arc<Call>, port: Port) -> Vec<Pair> {
-        let mut pairs = Vec::new();
-        for client in clients {
-            let count = if pairs.is_empty() { call.backends.len() } else { 1 };
-            for backend in call.backends.iter().take(count) {
-                let target = Port {
-                    number: backend.port(),
-                    ..port
-                };
-                pairs.push(Pair {
-                    call: Some((Arc::clone(call), port)),
-                    ..Pair::new(client, self.view.holder(backend.ip()), vec![backend.ip()], target)
-                });
-            }
-        }
-        pairs
-    }
-
-    /// Tests a backend, which tells where a fault is, and then the ClusterIP, as the client would use it.
-    async fn follow_call(&mut self, pair: &Pair, call: &Call, port: Port) -> Result<String, Fault> {
-        let service = &call.service;
-        self.step(
-            "service",
-            format!("{service} {port} leads to {} of this endpoint", pair.port),
-        );
-        let summary = self.follow(pair).await?;
-        if call.is_by_name
-            && let Some((cause, denial)) = self.dns_denial(&pair.client).await
-        {
-            let what = format!(
-                "{summary}, but {} cannot look up its name: {denial}",
-                pair.client.end
-            );
-            return Err(Fault::new(
-                cause,
-                what,
-                ["allow 53/udp and 53/tcp to the pods of kube-system/kube-dns"],
-            ));
-        }
-        let same_family = |addresses: &[IpAddr]| {
-            let is_ipv4 = pair.targets.first().is_some_and(IpAddr::is_ipv4);
-            addresses
-                .iter()
-                .copied()
-                .find(|address| address.is_ipv4() == is_ipv4)
-        };
-        let ends = same_family(&pair.client.addresses).zip(same_family(&call.frontends));
-        let (Some(host), Some((source, to))) = (self.host_of(&pair.client)?, ends) else {
-            return Ok(summary);
-        };
-        match self.probe(host, source, Test::Send { to, port }).await? {
-            Probed::Answered { .. } => self.step("service", format!("its ClusterIP {to} answers")),
-            Probed::Silence { .. } if port.protocol == UDP => {}
-            _ => {
-                let what =
-                    format!("{summary}, but the ClusterIP {to} of {service} does not answer on {port}");
-                let run = format!(
-                    "check the other endpoints of the Service, and kube-proxy on {}",
-                    host.name
-                );
-                return Err(Fault::new(Cause::BrokenService, what, [run]));
-            }
-        }
-        Ok(summary)
-    }
-
-    /// Returns the denial that keeps a pod from the cluster's DNS, without which it finds no Service by name.
-    async fn dns_denial(&self, client: &Container) -> Option<(Cause, String)> {
-        let dns = self
-            .view
-            .kubernetes
-            .as_ref()?
-            .service("kube-system", "kube-dns")?;
-        let source = *client.addresses.first()?;
-        let server = dns
-            .addresses
-            .iter()
-            .find(|one| one.is_ipv4() == source.is_ipv4())?;
-        let verdict = self.check(source, *server, DNS).await.ok()?;
-        let side = verdict.sides.iter().find(|side| side.denied)?;
-        Some((Cause::of_denial(side), side.summary()))
     }
 
     fn is_outside_name(&self, text: &str) -> bool {
@@ -361,8 +207,14 @@ impl<'a> Trace<'a> {
         {
             return Err(Fault::of_denial(side));
         }
-        let unknown = self.find(text, None).err();
-        Err(unknown.unwrap_or_else(|| names::unknown(text).into()))
+        let mut fault = self
+            .find(text, None)
+            .err()
+            .unwrap_or_else(|| names::unknown(text).into());
+        if text.contains('.') {
+            fault.what = format!("DNS gives {} no address, and {}", client.end, fault.what);
+        }
+        Err(fault)
     }
 
     pub(super) async fn attempt(mut self, pair: Pair) -> Attempt {
@@ -375,31 +227,6 @@ impl<'a> Trace<'a> {
             steps: self.steps,
             result,
         }
-    }
-
-    /// Checks the path between two hosts in both directions. Their daemons keep validating it, so this sends nothing.
-    fn between_hosts(&mut self, first: &'a Host, other: &Container) -> Result<String, Fault> {
-        let view = self.view;
-        let last = self.host_of(other)?;
-        let peer = view.names().find(|(_, name)| *name == other.host);
-        let (peer, name) = peer.ok_or_else(|| names::unknown(&other.host))?;
-        if view.path(first, peer) == PathKind::Idle {
-            let what = format!(
-                "{} has no path to {name} at present, and has not opened one",
-                first.name
-            );
-            let run = format!("run this command on {}", first.name);
-            return Err(Fault::new(Cause::NotTried, what, [run]));
-        }
-        self.hops_both_ways(first, peer, last)?;
-        let time = view
-            .round_trip(first, peer)
-            .map(|micros| format!(" in {}", latency(micros)));
-        Ok(format!(
-            "{} reaches {name}{}",
-            first.name,
-            time.unwrap_or_default()
-        ))
     }
 
     async fn follow(&mut self, pair: &Pair) -> Result<String, Fault> {
@@ -603,247 +430,6 @@ impl<'a> Trace<'a> {
         }
     }
 
-    /// Returns the source and the first of `targets` for which the container has a route.
-    async fn route(
-        &mut self,
-        (host, client): (&Host, &Container),
-        targets: &[IpAddr],
-        server: Option<&Container>,
-    ) -> Result<(IpAddr, IpAddr), Fault> {
-        let with_sources = |&target: &IpAddr| client.addresses.iter().map(move |own| (*own, target));
-        let pairs = targets.iter().flat_map(with_sources);
-        let mut routed = None;
-        let mut other_exit = None;
-        let mut elsewhere = String::new();
-        // Another interface may have a family that the container lacks on the weave network.
-        let has_family = |target: &IpAddr| {
-            client
-                .addresses
-                .iter()
-                .any(|own| own.is_ipv4() == target.is_ipv4())
-        };
-        let fits = |(own, target): &(IpAddr, IpAddr)| {
-            own.is_ipv4() == target.is_ipv4() || server.is_none() && !has_family(target)
-        };
-        for (own, target) in pairs.filter(fits) {
-            match self.probe(host, own, Test::Route(target)).await? {
-                // One interface can have several addresses, and rules see the one that the kernel chooses.
-                Probed::Route { source, .. } if source != own && client.addresses.contains(&source) => {}
-                Probed::Route {
-                    is_weave, gateway, ..
-                } if is_weave => match gateway {
-                    None => return Ok((own, target)),
-                    Some(gateway) => routed = routed.or(Some((own, target, gateway))),
-                },
-                Probed::Route { device, source, .. } if server.is_none() => {
-                    other_exit = other_exit.or(Some((own, target, device, source)));
-                }
-                Probed::Route { device, .. } => elsewhere = format!(", and would send by {device}"),
-                _ => {}
-            }
-        }
-        if let Some((own, target, gateway)) = routed {
-            let echo = Test::Send {
-                to: target,
-                port: ECHO,
-            };
-            if server.is_none() || matches!(self.probe(host, own, echo).await, Ok(Probed::Answered { .. })) {
-                self.step("route", format!("through the gateway {gateway}"));
-                return Ok((own, target));
-            }
-        }
-        if let Some((own, target, device, source)) = other_exit {
-            self.step("route", format!("by {device}, outside the weave network"));
-            // The host refuses probes from an address that it does not know, such as that of a macvlan interface.
-            let is_known = self.probe(host, source, Test::Route(target)).await.is_ok();
-            return Ok((if is_known { source } else { own }, target));
-        }
-        let client = &client.end;
-        Err(match server {
-            Some(server) => Fault::new(
-                Cause::OtherSubnet,
-                format!("{client} is in a different subnet from {}{elsewhere}", server.end),
-                ["attach both to one subnet: weave attach net:SUBNET CONTAINER"],
-            ),
-            None => {
-                let what = format!("{client} has no route to that address");
-                Fault::new(Cause::NoRoute, what, None::<&str>)
-            }
-        })
-    }
-
-    async fn check(
-        &self,
-        source: IpAddr,
-        target: impl ToString,
-        port: Port,
-    ) -> Result<ConnectionVerdict, Failure> {
-        self.check_here(question(source, target, port)).await
-    }
-
-    /// Asks the client's host if the source is on another interface than weave's: no other host knows that address.
-    async fn check_pair(
-        &self,
-        host: &Host,
-        pair: &Pair,
-        source: IpAddr,
-        request: CheckConnection,
-    ) -> Result<ConnectionVerdict, Fault> {
-        let is_this_host = self.view.hosts.first().is_some_and(|this| this.peer == host.peer);
-        if is_this_host || pair.client.addresses.contains(&source) {
-            return Ok(self.check_here(request).await?);
-        }
-        let Probed::Checked(verdict) = self.probe(host, source, Test::Check(request)).await? else {
-            return Err(failure!("{} gave no verdict", host.name).into());
-        };
-        crate::policy::warn(&verdict.warnings);
-        Ok(*verdict)
-    }
-
-    async fn check_here(&self, request: CheckConnection) -> Result<ConnectionVerdict, Failure> {
-        let verdict = within(READ_TIMEOUT, self.client.send(&request)).await?;
-        crate::policy::warn(&verdict.warnings);
-        Ok(verdict)
-    }
-
-    async fn policy(
-        &mut self,
-        host: &Host,
-        pair: &Pair,
-        source: IpAddr,
-        target: IpAddr,
-    ) -> Result<(), Fault> {
-        let server = pair.server.as_ref();
-        let names = server.map_or_else(
-            || vec![pair.text.clone()],
-            |server| server.lookup_names(&pair.text),
-        );
-        let request = CheckConnection {
-            names,
-            ..question(source, target, pair.port)
-        };
-        let mut verdict = self.check_pair(host, pair, source, request).await?;
-        if let Some(name) = verdict.looked_up.filter(|_| !verdict.denied)
-            && self.resolve(&pair.client, &name).await?.is_empty()
-        {
-            let what = format!("{} cannot look up {name}", pair.client.end);
-            return Err(Fault::new(
-                Cause::EgressDenied,
-                what,
-                ["use a name that its label weave.egress lists"],
-            ));
-        }
-        if let Some(why) = verdict.separation {
-            return Err(Fault::new(Cause::OtherNetwork, why, ["see 'weave network ls'"]));
-        }
-        if verdict.sides.iter().all(|side| side.translated_peer.is_none()) {
-            let behind = self.sides_behind_host(pair, source, target).await;
-            verdict.sides.extend(behind.unwrap_or_default());
-        }
-        for side in verdict.sides {
-            let near_miss = side.near_miss.as_ref().map(|miss| format!("near miss: {miss}"));
-            if side.denied {
-                return Err(Fault::of_denial(&side));
-            }
-            if server.is_some() || side.is_container {
-                self.step("policy", side.summary());
-            }
-            if let Some(near_miss) = near_miss {
-                self.step("policy", near_miss);
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the verdicts on the targets of a `weave service`, which only its host knows. A probe can't tell them, because a
-    /// relay accepts a connection before it judges it.
-    async fn sides_behind_host(&self, pair: &Pair, source: IpAddr, target: IpAddr) -> Option<Vec<Side>> {
-        let server = pair
-            .server
-            .as_ref()
-            .filter(|server| server.end.kind == Kind::Host)?;
-        let host = self.host_of(server).ok()??;
-        let test = Test::Check(question(source, target, pair.port));
-        let Ok(Probed::Checked(mut verdict)) = self.probe(host, source, test).await else {
-            return None;
-        };
-        verdict.sides.retain(|side| side.translated_peer.is_some());
-        Some(verdict.sides)
-    }
-
-    fn hops(&mut self, first: &'a Host, last: &'a str) -> Result<(), Fault> {
-        let view = self.view;
-        if first.peer == last {
-            self.step("path", format!("within the host {}", first.name));
-        }
-        if view.path(first, last) == PathKind::Idle {
-            self.step("path", "idle; the first packet opens it".to_owned());
-            return Ok(());
-        }
-        if let Some(link) = first
-            .links
-            .get(last)
-            .filter(|link| link.path == PathKind::Relayed)
-        {
-            let secrecy = if link.encrypted {
-                ", encrypted from end to end"
-            } else {
-                ""
-            };
-            self.step(
-                "path",
-                format!("relayed{secrecy}: {}", link.reason.as_deref().unwrap_or_default()),
-            );
-        }
-        for (host, next, link) in view.route(first, last) {
-            let ends = format!("{} -> {}", host.name, view.name_of(next));
-            let reason = link.and_then(|link| link.reason.as_deref());
-            let Some(link) = link.filter(|link| link.path != PathKind::Down) else {
-                let reason = reason.unwrap_or("UDP does not arrive");
-                let what = format!("{ends}: no packets of containers pass: {reason}");
-                let run = "allow UDP 6783 and 6784 between these hosts, in both directions; 'weave doctor --all' shows all paths";
-                return Err(Fault::new(Cause::UdpBlocked, what, [run]));
-            };
-            let mut text = match link.path {
-                PathKind::Sleeve | PathKind::Relayed => format!("{ends}: sleeve"),
-                _ => format!("{ends}: fast path"),
-            };
-            text.extend(reason.map(|why| format!(" ({why})")));
-            text += if link.encrypted {
-                ", encrypted"
-            } else {
-                ", not encrypted"
-            };
-            if let Some(mtu) = link.mtu {
-                text += &format!(", MTU {mtu}");
-                text.extend(
-                    link.mtu_limited
-                        .iter()
-                        .map(|why| format!(" (MTU-limited: {why})")),
-                );
-            }
-            text.extend(link.round_trip_micros.map(|time| format!(", {}", latency(time))));
-            self.step("hop", text);
-        }
-        Ok(())
-    }
-
-    /// Checks the path to `peer`, and the way back if that host has answered as `last`.
-    fn hops_both_ways(
-        &mut self,
-        first: &'a Host,
-        peer: &'a str,
-        last: Option<&'a Host>,
-    ) -> Result<(), Fault> {
-        self.hops(first, peer)?;
-        if let Some(last) = last
-            && last.peer != first.peer
-        {
-            self.hops(last, &first.peer)?;
-        }
-        Ok(())
-    }
-
     /// Explains lost packets by what the two hosts know now that they have seen them.
     async fn silence(&self, what: String, ends: [Option<&Host>; 2]) -> Fault {
         let query = async {
@@ -912,16 +498,6 @@ fn ensure_shared_network(client: &Container, server: &Container) -> Result<(), F
     let what = format!("they share no network: {from}; {to}");
     let run = "connect both to one network: 'docker network connect NETWORK CONTAINER', or 'weave attach --network NETWORK CONTAINER'";
     Err(Fault::new(Cause::OtherNetwork, what, [run]))
-}
-
-/// Returns the request for the verdict on a connection.
-fn question(source: IpAddr, target: impl ToString, port: Port) -> CheckConnection {
-    CheckConnection {
-        from: source.to_string(),
-        to: target.to_string(),
-        names: Vec::new(),
-        port: port.into(),
-    }
 }
 
 fn describe(container: &Container) -> String {

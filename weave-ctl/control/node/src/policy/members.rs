@@ -3,12 +3,12 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use weave_membership::roster::Roster;
+use weave_membership::roster::{Role, Roster};
 use weave_mesh::records::Standing;
 use weave_policy::records::{Endpoint, Records};
 use weave_policy::world::World;
@@ -180,4 +180,45 @@ impl Members {
             counts,
         )
     }
+}
+
+/// Adds the ports that other hosts publish to a snapshot that has their containers.
+pub(super) fn add_published_ports(context: &Context<'_>, records: &Records, world: &mut World) {
+    if !world.has_admin_denials() {
+        return;
+    }
+    let mut hosts = BTreeMap::new();
+    for (host, endpoint) in records
+        .remote_endpoints()
+        .filter(|(_, one)| !one.published.is_empty())
+    {
+        // Only the claim that has won counts.
+        let holds = |address: &&IpAddr| {
+            world
+                .holders
+                .get(address)
+                .is_some_and(|holder| holder.instance == endpoint.since)
+        };
+        if let Some(&server) = endpoint.addresses.iter().find(holds) {
+            let addresses = hosts
+                .entry(host)
+                .or_insert_with(|| underlay_addresses(context, records, host));
+            world.add_published_elsewhere(addresses, server, &endpoint.published);
+        }
+    }
+}
+
+/// Returns the addresses of a host. Its own word counts only if it may change policies anyway, or it could close any server.
+fn underlay_addresses(context: &Context<'_>, records: &Records, host: PeerName) -> BTreeSet<IpAddr> {
+    let mut all = context.mesh.observed_addresses_of(host);
+    let is_admin = |roster: &Roster| {
+        roster
+            .hosts()
+            .values()
+            .any(|one| one.name == host && one.is_member() && one.role == Role::Admin)
+    };
+    if records.locked().is_none_or(is_admin) {
+        all.extend(context.mesh.addresses_of(host));
+    }
+    all.iter().map(SocketAddr::ip).collect()
 }

@@ -286,7 +286,7 @@ impl Ports {
             let mut endpoint = port.endpoint.clone()?;
             endpoint.addresses = port.addresses();
             endpoint.unfiltered = others.unfiltered(&port.info);
-            endpoint.published.clear();
+            endpoint.published = weave_policy::published::announced(&endpoint.published);
             Some((ifindex, endpoint))
         })
     }

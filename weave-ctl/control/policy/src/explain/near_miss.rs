@@ -27,9 +27,16 @@ pub(super) fn closest(
     let misses = rules.filter_map(|placed| {
         let mut differences = pod_differences(world, &placed.document.policy.as_ref()?.subject, set.subject);
         let is_foreign = !differences.is_empty();
-        let peers = placed.rule.peers.iter();
+        // No change to the other end makes an unsupported peer match.
+        let peers = placed
+            .rule
+            .peers
+            .iter()
+            .filter(|peer| !matches!(peer, Peer::Unsupported));
         let peers = peers.map(|wanted| peer_differences(world, wanted, remote, set.direction));
-        differences.extend(peers.min_by_key(Vec::len).unwrap_or_default());
+        if !placed.rule.peers.is_empty() {
+            differences.extend(peers.min_by_key(Vec::len)?);
+        }
         let other_port = port_difference(&placed, set.subject, remote, port);
         let harmless = usize::from(other_port.is_some());
         differences.extend(other_port);

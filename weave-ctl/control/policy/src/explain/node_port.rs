@@ -11,7 +11,10 @@ use crate::kubernetes::directory::{Node, NodePort};
 use crate::kubernetes::node_ports::{Denials, Obstacle};
 use crate::rules::RuleSet;
 use crate::workload::Port;
-use crate::world::{Remote, World};
+use crate::world::{Frontend, Remote, World};
+
+const NO_LOCAL_BACKEND: &str =
+    "blocked, because the Service has internalTrafficPolicy: Local, and no ready endpoint on its node";
 
 const UNKNOWN_BACKENDS: &str =
     "blocked, because a Deny rule applies to it, and the pods behind this port of another node are unknown";
@@ -26,23 +29,52 @@ pub(super) struct Translation {
 
 /// Follows a connection to its backends.
 pub(super) fn follow(world: &World, source: IpAddr, destination: IpAddr, port: Port) -> Translation {
-    let directory = &world.directory;
-    let node_port = directory.node_ports_at(destination, port).next();
-    let service = world.services.get(&(destination, port));
-    let home = node_of(world, source);
-    let is_other = |node: &&Node| home.is_none_or(|home| home.name != node.name);
-    let other = directory.node(destination).map(|(node, _)| node).filter(is_other);
-    // Every node translates the `externalIPs` of a Service, even those that are another node's.
-    let Some(node) = other.filter(|_| node_port.is_some() || service.is_none()) else {
-        let own = node_port
-            .map(|one| backends(one, source))
-            .filter(|all| !all.is_empty());
-        return Translation {
-            backends: own.or_else(|| service.map(|one| one.backends.clone())),
-            sides: Vec::new(),
-        };
+    let node_port = world.directory.node_ports_at(destination, port).next();
+    let backends = match (node_port, world.services.get(&(destination, port))) {
+        (Some(_), _) if other_node(world, source, destination).is_some() => None,
+        (Some(node_port), _) => Some(backends(node_port, source)).filter(|all| !all.is_empty()),
+        // Every node translates the `externalIPs` of a Service, even those that are another node's.
+        (None, Some(service)) => Some(usable_backends(world, service, source)),
+        (None, None) => None,
     };
-    let sides = match (
+    // A backend may itself be a port of another node.
+    let targets = backends.clone().unwrap_or_else(|| vec![(destination, port)]);
+    let mut sides = Vec::from_iter(
+        targets
+            .iter()
+            .flat_map(|&(target, port)| at_other_node(world, source, target, port)),
+    );
+    if targets.is_empty() {
+        sides.push(blocked(world, [source, destination], port, NO_LOCAL_BACKEND));
+    }
+    Translation { backends, sides }
+}
+
+fn usable_backends(world: &World, service: &Frontend, source: IpAddr) -> Vec<(IpAddr, Port)> {
+    let mut all = service.backends.clone();
+    if service.is_node_local
+        && let Some(home) = node_of(world, source)
+    {
+        all.retain(|(server, _)| node_of(world, *server).is_none_or(|node| node.name == home.name));
+    }
+    all
+}
+
+/// Returns the node that has the address `destination`, unless `source` is on it.
+fn other_node(world: &World, source: IpAddr, destination: IpAddr) -> Option<&Node> {
+    let (node, _) = world.directory.node(destination)?;
+    node_of(world, source)
+        .is_none_or(|home| home.name != node.name)
+        .then_some(node)
+}
+
+/// Returns the verdicts on what another node passes on; none for any other destination.
+fn at_other_node(world: &World, source: IpAddr, destination: IpAddr, port: Port) -> Vec<Side> {
+    let Some(node) = other_node(world, source, destination) else {
+        return Vec::new();
+    };
+    let node_port = world.directory.node_ports_at(destination, port).next();
+    match (
         Denials::new(world).obstacle_at(source, destination, port),
         node_port,
     ) {
@@ -50,26 +82,21 @@ pub(super) fn follow(world: &World, source: IpAddr, destination: IpAddr, port: P
             Vec::from_iter(judge(world, direction, [source, server], port))
         }
         (Some(Obstacle::UnknownBackends), _) => {
-            let ruling = Ruling {
-                action: Verdict::DENY,
-                reason: UNKNOWN_BACKENDS.to_owned(),
-                near_miss: None,
-            };
-            vec![side(
-                world,
-                Direction::Egress,
-                [source, destination],
-                port,
-                ruling,
-            )]
+            vec![blocked(world, [source, destination], port, UNKNOWN_BACKENDS)]
         }
         (None, Some(node_port)) => arrivals(world, [source, destination], node, node_port),
         (None, None) => Vec::new(),
-    };
-    Translation {
-        backends: None,
-        sides,
     }
+}
+
+/// Returns the client's side of a connection that no single rule denies.
+fn blocked(world: &World, ends: [IpAddr; 2], port: Port, reason: &str) -> Side {
+    let ruling = Ruling {
+        action: Verdict::DENY,
+        reason: reason.to_owned(),
+        near_miss: None,
+    };
+    side(world, Direction::Egress, ends, port, ruling)
 }
 
 /// Returns the node that has an address, or that runs the pod with it.

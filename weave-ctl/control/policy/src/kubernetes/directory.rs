@@ -48,6 +48,11 @@ pub struct Service {
     pub ports: Vec<ServicePort>,
     /// Addresses of its endpoints.
     pub endpoints: Vec<IpAddr>,
+    /// Whether its ClusterIPs lead only to endpoints on the client's node (`internalTrafficPolicy: Local`).
+    #[serde(default)]
+    pub is_node_local: bool,
+    /// Domain name for which a Service of the type `ExternalName` stands.
+    pub external_name: Option<String>,
 }
 
 /// Port of a [`Service`].

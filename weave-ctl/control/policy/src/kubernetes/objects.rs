@@ -73,6 +73,10 @@ pub(super) struct Service {
     pub(super) is_local: bool,
     /// Whether it has no selector.
     pub(super) is_manual: bool,
+    /// Whether its `internalTrafficPolicy` is `Local`.
+    #[serde(default)]
+    pub(super) is_node_local: bool,
+    pub(super) external_name: Option<String>,
 }
 
 /// EndpointSlice.
@@ -188,6 +192,8 @@ fn service(value: &Value) -> Service {
         external: addresses(items(&spec["externalIPs"]).chain(balancers.map(|item| &item["ip"]))),
         is_local: spec["externalTrafficPolicy"] == "Local",
         is_manual: spec["selector"].as_object().is_none_or(serde_json::Map::is_empty),
+        is_node_local: spec["internalTrafficPolicy"] == "Local",
+        external_name: (spec["type"] == "ExternalName").then(|| text(&spec["externalName"])),
         ports: if is_proxied {
             ports.collect()
         } else {

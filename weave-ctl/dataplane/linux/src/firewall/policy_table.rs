@@ -25,6 +25,17 @@ pub async fn apply(ns: &Netns, chains: Option<&str>) -> Result<(), NetError> {
     }
 }
 
+/// Removes the rules of one chain, if that exists.
+///
+/// # Errors
+/// If `nft` fails.
+pub async fn flush(ns: &Netns, chain: &str) -> Result<(), NetError> {
+    if nft::list(ns, FAMILY, TABLE, Some(chain)).await.is_none() {
+        return Ok(());
+    }
+    nft::run_script(ns, format!("flush chain {FAMILY} {TABLE} {chain}\n")).await
+}
+
 /// Returns the table in the format of `nft list`, without the values of its counters; `None` if it is missing.
 pub async fn list(ns: &Netns) -> Option<String> {
     let listed = nft::list(ns, FAMILY, TABLE, None).await?;

@@ -26,7 +26,7 @@ impl Entry {
                 continue;
             };
             is_same_container |= ifindex == self.port && link.peer_nsid == Some(nsid);
-            guard.interfaces.get_or_insert_default().extend(link.peer);
+            guard.interfaces.extend(link.peer);
         }
         is_same_container.then_some(guard)
     }
@@ -99,11 +99,7 @@ impl Guards {
         for (&ifindex, port) in &world.ports {
             let Some(nsid) = port.netns_id else { continue };
             let workload = port.workload.as_deref();
-            let has_rules = match workload {
-                Some(_) => world.enforced_on(workload).is_some(),
-                None => world.closes_unknown(),
-            };
-            if !has_rules {
+            if !world.restricts_port(ifindex) {
                 // An earlier port with this ID belongs to a container that has ended.
                 wanted.remove(&nsid);
                 continue;
@@ -118,7 +114,7 @@ impl Guards {
                 open.extend(interfaces.unfiltered.keys());
             }
             let guard = Guard {
-                interfaces: Some(open),
+                interfaces: open,
                 is_sandbox,
             };
             wanted.insert(nsid, Some(Entry { port: ifindex, guard }));

@@ -7,13 +7,24 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::task::block_in_place;
 use weave_dns_server::egress::Opening;
-use weave_linux::Netlink;
+use weave_linux::{Netlink, underlay};
 use weave_overlay::policy::{Enforcer, Use};
 use weave_policy::compile::Tables;
 use weave_policy::domains::Resolution;
 use weave_policy::world::World;
 
 use super::{Kernel, State, connections};
+
+/// Removes the outside names that lead to this host. A route of the type `local` gives it addresses that no interface has.
+pub async fn without_this_host(nl: &Netlink, resolved: &[Resolution]) -> Vec<Resolution> {
+    let mut kept = Vec::new();
+    for resolution in resolved {
+        if resolution.is_local || !underlay::is_local(nl, resolution.address).await {
+            kept.push(resolution.clone());
+        }
+    }
+    kept
+}
 
 impl Kernel {
     /// Adds the names by which this host's containers may reach addresses now to a snapshot, for explanations.
@@ -49,10 +60,9 @@ impl State {
             .filter(|ifindex| enforcer.names.is_almost_full(*ifindex))
             .collect();
         sweep(nl, enforcer, rules, full).await?;
+        let resolved = without_this_host(nl, &opening.resolved).await;
         for ifindex in ports {
-            enforcer
-                .names
-                .add(rules, ifindex, &opening.resolved, opening.ttl)?;
+            enforcer.names.add(rules, ifindex, &resolved, opening.ttl)?;
         }
         Ok(())
     }

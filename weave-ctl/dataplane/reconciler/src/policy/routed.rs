@@ -41,6 +41,7 @@ impl RoutedRules {
             [
                 bridge.and_then(|bridge| write(world, bridge)),
                 published::chains(world),
+                published::chain_for_other_hosts(world),
                 sandbox::chain(world),
             ]
         });

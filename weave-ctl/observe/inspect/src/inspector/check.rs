@@ -10,6 +10,7 @@ use weave_node::{Detail, RequestError};
 use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_policy::{PolicyError, explain, sandbox};
+use weave_reconciler::policy::without_this_host;
 
 use super::lookup::name_rules;
 use super::{Inspector, TIMEOUT, defuse};
@@ -80,7 +81,7 @@ impl Inspector {
 
         let kernel = self.0.host.policy();
         kernel.add_resolutions(&mut world).await;
-        for resolution in &lookup.resolutions {
+        for resolution in &without_this_host(self.0.host.netlink(), &lookup.resolutions).await {
             world.assume_resolution(source, resolution);
         }
         let question = (request.from.as_str(), target.as_str(), port);

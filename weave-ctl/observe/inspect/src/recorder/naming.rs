@@ -111,7 +111,12 @@ impl Naming<'_> {
         let why = self.objection(counted);
         let is_audit = why.as_ref().is_some_and(Ruling::is_audit);
         // No port counts what this host drops in front of a published port or behind a service.
-        let is_judged_by_host = counted.is_forwarded || remote.kind == Kind::Host;
+        let is_judged_by_host = counted.is_forwarded
+            || remote.kind == Kind::Host
+            || counted.is_at_client()
+                && world
+                    .published_elsewhere
+                    .contains_key(&(counted.remote(), counted.port()));
         let is_dropped = is_judged_by_host && why.is_some() && !is_audit && counted.counts.accepted == 0;
         let (rule, near_miss) = match why {
             Some(ruling) => (Some(ruling.reason), ruling.near_miss),

@@ -12,6 +12,8 @@ use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::network::{Holder, Network, NetworkSpec, Networks};
 
+use super::server::Request;
+use super::starting::Starts;
 use super::{Refusal, joining, successor};
 use crate::watcher::ADDRESS_TIMEOUT;
 
@@ -81,14 +83,14 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     fn admit(
         &self,
         _docker: &str,
-        _endpoint: &str,
-        _sandbox: &str,
+        _request: &Request,
+        _starts: &Starts,
     ) -> impl Future<Output = Result<(), Refusal>> + Send {
         std::future::ready(Ok(()))
     }
 
     /// Applies network policy to the other interfaces of an endpoint's container.
-    fn admit_others(&self, _docker: &str, _endpoint: &str) -> impl Future<Output = ()> + Send {
+    fn admit_others(&self, _endpoint: &str) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 
@@ -198,12 +200,12 @@ impl Backend for Endpoints {
         Ok(attached.log().interface.mac.unwrap_or_default())
     }
 
-    async fn admit(&self, docker: &str, endpoint: &str, sandbox: &str) -> Result<(), Refusal> {
-        joining::admit(self, docker, endpoint, sandbox).await
+    async fn admit(&self, docker: &str, request: &Request, starts: &Starts) -> Result<(), Refusal> {
+        joining::admit(self, docker, request, starts).await
     }
 
-    async fn admit_others(&self, docker: &str, endpoint: &str) {
-        joining::admit_others(self, docker, endpoint).await;
+    async fn admit_others(&self, endpoint: &str) {
+        joining::admit_others(self, endpoint).await;
     }
 
     async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {

@@ -107,6 +107,8 @@ struct Failed {
     id: String,
     name: String,
     was_refused: bool,
+    /// Whether the daemon ended while it was hiding the container's interface; see [`super::starting`].
+    was_interrupted: bool,
     /// ID of the container whose network namespace it shares.
     parent: Option<String>,
 }
@@ -125,11 +127,12 @@ impl Restarter {
             id,
             name,
             was_refused,
+            was_interrupted,
             parent,
         } in failed
         {
             let is_known = |id: &String| self.attempts.contains_key(id);
-            if !(was_refused || is_known(&id) || parent.as_ref().is_some_and(is_known)) {
+            if !(was_refused || was_interrupted || is_known(&id) || parent.as_ref().is_some_and(is_known)) {
                 continue;
             }
             let path = format!("/containers/{id}/start");
@@ -177,6 +180,7 @@ async fn list_failed(host: &str) -> Result<Vec<Failed>, DockerError> {
                 name: container.name,
                 // Docker's calls don't name the container, and it keeps nothing of a refusal but the text.
                 was_refused: error.contains(UNAVAILABLE_CODE),
+                was_interrupted: error.contains(weave_linux::plugin_pair::GUEST_END),
                 parent: field("/HostConfig/NetworkMode")
                     .strip_prefix("container:")
                     .map(str::to_owned),

@@ -1,8 +1,7 @@
 //! Decides when containers are confined on `docker_gwbridge`; see [`gwbridge`].
 //!
-//! Docker adds that interface after `Join`, and then calls `EndpointOperInfo`. Docker 28 has set it up by then, and the
-//! first process waits for the answer. Older engines create the network namespace later, so it is also polled for. Neither
-//! needs Docker's API. Once that answers, the watcher replaces what was read in the container with Docker's own record.
+//! Docker adds that interface after `Join`, and doesn't call the plugin again, so it is polled for. Once Docker's API
+//! answers, the watcher replaces what was read in the container with Docker's own record.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -46,7 +45,7 @@ impl Unconfined {
     }
 
     /// Confines the container of an endpoint. Returns `false` if it is too early.
-    pub(super) async fn try_confine(&self, endpoint: &str) -> bool {
+    async fn try_confine(&self, endpoint: &str) -> bool {
         let Some(sandbox) = self.0.lock().await.get(endpoint).cloned() else {
             return true;
         };

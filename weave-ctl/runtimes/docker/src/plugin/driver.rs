@@ -19,6 +19,7 @@ use super::named::Changes;
 use super::options::{self, Kind, Known, Networks};
 use super::routes::MulticastRoutes;
 use super::server::Request;
+use super::starting::Starts;
 
 /// Network driver, as registered at Docker.
 #[derive(Clone, Debug)]
@@ -110,6 +111,7 @@ pub struct Plugin<B> {
     pub(crate) promised: Promised,
     pub(crate) multicast_routes: MulticastRoutes,
     pub(crate) unconfined: Unconfined,
+    pub(crate) starts: Starts,
 }
 
 impl<B: Backend> Plugin<B> {

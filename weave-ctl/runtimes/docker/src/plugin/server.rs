@@ -24,7 +24,7 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(4500);
 /// Body of any request; each call uses some of the fields.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Request {
+pub(crate) struct Request {
     #[serde(rename = "NetworkID")]
     pub(super) network_id: String,
     #[serde(rename = "EndpointID")]
@@ -181,17 +181,13 @@ async fn call<B: Backend>(
             "DeleteEndpoint" => plugin.delete_endpoint(&request()?.endpoint_id).map(done).await,
             "EndpointOperInfo" => {
                 if let Ok(request) = request() {
-                    let endpoint = &request.endpoint_id;
-                    tokio::join!(
-                        plugin.unconfined.try_confine(endpoint),
-                        backend.admit_others(&plugin.docker, endpoint)
-                    );
+                    backend.admit_others(&request.endpoint_id).await;
                 }
                 json!({"Err": "", "Value": {}})
             }
             "Join" => {
                 let request = request()?;
-                let admitted = backend.admit(&plugin.docker, &request.endpoint_id, &request.sandbox_key);
+                let admitted = backend.admit(&plugin.docker, &request, &plugin.starts);
                 let (joined, admitted) = tokio::join!(plugin.join(&request), admitted);
                 admitted.and(joined)?
             }

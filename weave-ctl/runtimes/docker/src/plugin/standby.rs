@@ -2,7 +2,9 @@
 //! succeed, creations are refused with a reason.
 
 use weave_endpoints::Error;
+use weave_linux::firewall::policy_table;
 use weave_linux::{Netlink, plugin_pair};
+use weave_policy::published;
 use weave_types::address::{Address, Cidr};
 
 use super::Refusal;
@@ -29,9 +31,11 @@ impl Backend for StandbyBackend {
     async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {
         self.0.add(Removal::Endpoint(id.to_owned())).await;
         let nl = Netlink::current().await?;
-        match nl.find_link(&plugin_pair::port(id)).await? {
-            Some(link) => Ok(nl.delete(&link).await?),
-            None => Ok(()),
-        }
+        let Some(link) = nl.find_link(&plugin_pair::port(id)).await? else {
+            return Ok(());
+        };
+        nl.delete(&link).await?;
+        // The next user of a published port must not inherit this container's rules.
+        Ok(policy_table::flush(nl.ns(), &published::chain_of(link.index)).await?)
     }
 }

@@ -23,6 +23,7 @@ use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::driver::{Driver, Plugin, Scope};
 use crate::plugin::options::{FILE_NAME, Networks};
 use crate::plugin::record::PluginRecord;
+use crate::plugin::starting::Starts;
 use crate::plugin::{network, server};
 use crate::watcher::Watcher;
 
@@ -58,7 +59,10 @@ pub(super) struct Socket {
 }
 
 /// Running plugins.
-pub(super) struct Running(JoinSet<()>);
+pub(super) struct Running {
+    tasks: JoinSet<()>,
+    starts: Starts,
+}
 
 /// Checks that Docker answers, if the user has requested the plugin.
 pub(super) async fn check(settings: &Settings) -> anyhow::Result<()> {
@@ -142,6 +146,7 @@ pub(super) async fn start(
         promised: Default::default(),
         multicast_routes: Default::default(),
         unconfined: Default::default(),
+        starts: Default::default(),
         v2_multicast: options.v2_multicast,
         container_dns,
     });
@@ -187,8 +192,9 @@ pub(super) async fn start(
     }
     // A full or broken disk may have kept the standby process from recording a refusal.
     let may_have_refused = super::standby::has_networks(&paths.data_dir);
+    let starts = plugin.starts.clone();
     tasks.spawn(until(stopped(stop), follow_backlog(plugin, may_have_refused)));
-    Ok(Running(tasks))
+    Ok(Running { tasks, starts })
 }
 
 /// Does the work that was left while the daemon was unavailable, which also happens when it is only slow.
@@ -223,7 +229,8 @@ pub(super) async fn wait_for_network(watcher: Arc<Watcher>) {
 impl Running {
     /// Waits until the pending calls are answered.
     pub(super) async fn stop(self) {
-        self.0.join_all().await;
+        self.tasks.join_all().await;
+        self.starts.wait().await;
     }
 }
 

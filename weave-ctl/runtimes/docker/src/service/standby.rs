@@ -143,6 +143,7 @@ pub async fn serve(
             promised: Default::default(),
             multicast_routes: Default::default(),
             unconfined: Default::default(),
+            starts: Default::default(),
             v2_multicast: None,
             container_dns: ContainerDns::default(),
         })

@@ -82,6 +82,7 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
         promised: Default::default(),
         multicast_routes: Default::default(),
         unconfined: Default::default(),
+        starts: Default::default(),
         v2_multicast: None,
         container_dns: ContainerDns::default(),
     });

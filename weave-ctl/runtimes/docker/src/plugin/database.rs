@@ -1,0 +1,181 @@
+//! Reads the engine's database, which describes a starting container before the API does.
+//!
+//! Docker calls a network namespace a *sandbox*. In this file, that word has nothing to do with the label `weave.egress`.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use anyhow::{Context as _, Result};
+use regex::bytes::Regex;
+use serde::Deserialize;
+use tokio::task::spawn_blocking;
+use weave_endpoints::PendingInterface;
+use weave_linux::identity::Identity;
+use weave_linux::{parse_mac, plugin_pair};
+use weave_types::address::network;
+
+use crate::known::Known;
+use crate::{DockerContainer, client};
+
+/// Database of sandboxes, below the engine's data directory.
+const DATABASE: &str = "network/files/local-kv.db";
+/// Number of bytes of the database that are searched.
+const MAX_DATABASE: u64 = 64 << 20;
+/// Number of times that the database is read. A concurrent write can move an entry behind the reader.
+const ATTEMPTS: usize = 3;
+
+/// Relevant part of the response to `GET /info`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Info {
+    docker_root_dir: PathBuf,
+}
+
+/// Interface of an endpoint in the engine's database.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct SavedInterface {
+    src_name: String,
+    mac: String,
+    addr: String,
+    addrv6: String,
+}
+
+/// Returns the interfaces that Docker has made for the container behind a port, besides that port's own.
+pub(super) async fn other_interfaces(
+    known: &Known,
+    docker: &str,
+    port: &str,
+) -> Result<Vec<PendingInterface>> {
+    let own = plugin_pair::guest_end(port);
+    let found = search(known, docker, move |_, database| {
+        interfaces_beside(database, &own)
+    })
+    .await?;
+    Ok(found.unwrap_or_default())
+}
+
+/// Describes the container of a sandbox.
+pub(super) async fn container(known: &Known, docker: &str, sandbox: &str) -> Result<DockerContainer> {
+    let sandbox = sandbox.to_owned();
+    let directory =
+        move |root: &Path, database: &[u8]| Some(root.join("containers").join(owner(database, &sandbox)?));
+    let directory = search(known, docker, directory).await?;
+    let directory =
+        directory.context("Docker's data directory is unreadable, or does not name the container")?;
+    let found = known.read_starting(directory).await;
+    found.context("cannot read Docker's description of the container")
+}
+
+/// Returns what `read` finds in the engine's database. It also gets the data directory, for which the API is the last resort.
+async fn search<T: Send + 'static>(
+    known: &Known,
+    docker: &str,
+    read: impl Fn(&Path, &[u8]) -> Option<T> + Clone + Send + 'static,
+) -> Result<Option<T>> {
+    let search_in = move |root: PathBuf| {
+        let read = read.clone();
+        spawn_blocking(move || (0..ATTEMPTS).find_map(|_| read(&root, &database(&root)?)))
+    };
+    for root in known.data_roots().await {
+        if let Some(found) = search_in(root).await? {
+            return Ok(Some(found));
+        }
+    }
+    let info: Info = client::get(docker, "/info").await?;
+    Ok(search_in(info.docker_root_dir).await?)
+}
+
+fn database(root: &Path) -> Option<Vec<u8>> {
+    let mut database = Vec::new();
+    let file = File::open(root.join(DATABASE)).ok()?;
+    file.take(MAX_DATABASE).read_to_end(&mut database).ok()?;
+    Some(database)
+}
+
+/// Returns the other interfaces in the sandbox of the one with the name `own`.
+fn interfaces_beside(database: &[u8], own: &str) -> Option<Vec<PendingInterface>> {
+    static BEGINNING: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(r#""ep_iface":\{"#).ok());
+    #[derive(Deserialize)]
+    struct Endpoint {
+        ep_iface: SavedInterface,
+        sandbox: String,
+    }
+    let mut all = Vec::new();
+    for found in BEGINNING.as_ref()?.find_iter(database) {
+        // The keys of an entry are sorted, so the rest of it is an object with both fields.
+        let rest = b"{".chain(database.get(found.start()..)?);
+        all.extend(Endpoint::deserialize(&mut serde_json::Deserializer::from_reader(
+            rest,
+        )));
+    }
+    all.retain(|endpoint| !endpoint.sandbox.is_empty());
+    let sandbox = all
+        .iter()
+        .find(|endpoint| endpoint.ep_iface.src_name == own)?
+        .sandbox
+        .clone();
+    let others = all
+        .into_iter()
+        .filter(|endpoint| endpoint.sandbox == sandbox && endpoint.ep_iface.src_name != own);
+    let pending = others.filter_map(|Endpoint { ep_iface: saved, .. }| {
+        let addresses = [&saved.addr, &saved.addrv6]
+            .into_iter()
+            .filter_map(|text| Some(network(text)?.ip()));
+        Some(PendingInterface {
+            identity: Identity::new(parse_mac(&saved.mac)?, addresses),
+            name: saved.src_name,
+        })
+    });
+    Some(pending.collect())
+}
+
+/// Returns the ID of the container that has a sandbox, whose path ends in the first 12 digits of its random ID.
+///
+/// The engine locks the database, so its JSON values are searched as text. Outdated copies do no harm, as a sandbox never
+/// changes its container. No name or label can pose as an entry, as its quotes would be escaped.
+fn owner<'a>(database: &'a [u8], sandbox: &str) -> Option<&'a str> {
+    let prefix = regex::escape(sandbox.rsplit('/').next()?);
+    let pattern = format!(r#"\{{"ID":"{prefix}[0-9a-f]{{52}}","Cid":"([0-9a-f]{{64}})""#);
+    let entry = Regex::new(&pattern).ok()?;
+    let ids = entry.captures_iter(database).filter_map(|found| found.get(1));
+    let mut ids = BTreeSet::from_iter(ids.map(|id| id.as_bytes()));
+    if ids.len() > 1 {
+        return None;
+    }
+    std::str::from_utf8(ids.pop_first()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(sandbox: &str, container: &str) -> String {
+        format!(
+            r#"{{"ID":"{}","Cid":"{}","Eps":null}}"#,
+            sandbox.repeat(64),
+            container.repeat(64)
+        )
+    }
+
+    #[test]
+    fn only_an_unambiguous_entry_names_the_container_of_a_sandbox() {
+        let forged = serde_json::json!({"alias": entry("3", "d")}).to_string();
+        let database = [
+            entry("1", "a"),
+            entry("2", "b"),
+            entry("1", "a"),
+            entry("2", "c"),
+            forged,
+        ]
+        .join("\0");
+        let owner_of = |name: &str| owner(database.as_bytes(), &format!("/run/docker/netns/{name}"));
+        assert_eq!(owner_of("111111111111"), Some("a".repeat(64).as_str()));
+        for name in ["222222222222", "333333333333", "1", "1...........", "default", ""] {
+            assert_eq!(owner_of(name), None, "{name}");
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Calls to Kubernetes Services.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use weave_inspect::messages::{Container, Outcome as Probed, Test};
+use weave_inspect::services::Call;
+use weave_policy::workload::Port;
+
+use super::{Cause, Fault, Pair, Trace, UDP};
+
+const DNS: Port = Port {
+    protocol: UDP,
+    number: 53,
+};
+
+impl Trace<'_> {
+    /// As [`Self::pairs`], for the backends of a Service.
+    pub(super) fn pairs_with_backends(
+        &self,
+        clients: &[Container],
+        call: &Arc<Call>,
+        port: Port,
+    ) -> Result<Vec<Pair>, Fault> {
+        let mut pairs = Vec::new();
+        for client in clients {
+            let mut backends = self.view.backends_for(call, client)?;
+            if !pairs.is_empty() {
+                backends.truncate(1);
+            }
+            for backend in backends {
+                let target = Port {
+                    number: backend.port(),
+                    ..port
+                };
+                pairs.push(Pair {
+                    call: Some((Arc::clone(call), port)),
+                    ..Pair::new(client, self.view.holder(backend.ip()), vec![backend.ip()], target)
+                });
+            }
+        }
+        Ok(pairs)
+    }
+
+    /// Tests a backend, which tells where a fault is, and then the ClusterIP, as the client would use it.
+    pub(super) async fn follow_call(
+        &mut self,
+        pair: &Pair,
+        call: &Call,
+        port: Port,
+    ) -> Result<String, Fault> {
+        let service = &call.service;
+        self.step(
+            "service",
+            format!("{service} {port} leads to {} of this endpoint", pair.port),
+        );
+        let summary = self.follow(pair).await?;
+        if call.is_by_name
+            && let Some((cause, denial)) = self.dns_denial(&pair.client).await
+        {
+            let what = format!(
+                "{summary}, but {} cannot look up its name: {denial}",
+                pair.client.end
+            );
+            return Err(Fault::new(
+                cause,
+                what,
+                ["allow 53/udp and 53/tcp to the pods of kube-system/kube-dns"],
+            ));
+        }
+        let same_family = |addresses: &[IpAddr]| {
+            let is_ipv4 = pair.targets.first().is_some_and(IpAddr::is_ipv4);
+            addresses
+                .iter()
+                .copied()
+                .find(|address| address.is_ipv4() == is_ipv4)
+        };
+        let ends = same_family(&pair.client.addresses).zip(same_family(&call.frontends));
+        let (Some(host), Some((source, to))) = (self.host_of(&pair.client)?, ends) else {
+            return Ok(summary);
+        };
+        match self.probe(host, source, Test::Send { to, port }).await? {
+            Probed::Answered { .. } => self.step("service", format!("its ClusterIP {to} answers")),
+            Probed::Silence { .. } if port.protocol == UDP => {}
+            _ => {
+                let what =
+                    format!("{summary}, but the ClusterIP {to} of {service} does not answer on {port}");
+                let run = format!(
+                    "check the other endpoints of the Service, and kube-proxy on {}",
+                    host.name
+                );
+                return Err(Fault::new(Cause::BrokenService, what, [run]));
+            }
+        }
+        Ok(summary)
+    }
+
+    /// Returns the denial that keeps a pod from the cluster's DNS, without which it finds no Service by name.
+    async fn dns_denial(&self, client: &Container) -> Option<(Cause, String)> {
+        let dns = self
+            .view
+            .kubernetes
+            .as_ref()?
+            .service("kube-system", "kube-dns")?;
+        let source = *client.addresses.first()?;
+        let server = dns
+            .addresses
+            .iter()
+            .find(|one| one.is_ipv4() == source.is_ipv4())?;
+        let verdict = self.check(source, *server, DNS).await.ok()?;
+        let side = verdict.sides.iter().find(|side| side.denied)?;
+        Some((Cause::of_denial(side), side.summary()))
+    }
+}
