@@ -98,43 +98,48 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     };
     let plain = paths::for_benchmark(Plan::mesh(2).underlay(underlay)).build("bench-plain")?;
     let (sleeve, fast) = ("established sleeve", "established fastdp");
-    let mut overlays = vec![
-        ("weave", Plan::mesh(2), defaults(), fast),
-        ("weave, Kubernetes", Plan::mesh(2), defaults().kubernetes(), fast),
-        ("weave, relayed", Plan::line(3), defaults(), fast),
+    let with_keys = || Plan::mesh(2).without_firewall();
+    let open = || paths::for_benchmark(Plan::mesh(2));
+    let has_esp = plain.host(1)?.has_esp()?;
+    let mut overlays = Vec::new();
+    if has_esp {
+        overlays.push((
+            page::INIT_ESP,
+            with_keys(),
+            defaults(),
+            "established encrypted fastdp",
+        ));
+    }
+    let without_esp = if has_esp {
+        defaults().arg("--no-esp")
+    } else {
+        defaults()
+    };
+    overlays.extend([
         (
-            "weave, XDP on veth",
-            Plan::mesh(2),
-            defaults().arg("--xdp=native"),
-            fast,
-        ),
-        ("sleeve", Plan::mesh(2), defaults().no_fastdp(), sleeve),
-        (
-            "sleeve, password",
-            Plan::mesh(2),
-            defaults().no_fastdp().password(PASSWORD),
+            page::INIT_SLEEVE,
+            with_keys(),
+            without_esp,
             "established encrypted sleeve",
         ),
-    ];
-    let has_esp = plain.host(1)?.has_esp()?;
-    if has_esp {
-        overlays.insert(
-            4,
-            (
-                "weave, password",
-                Plan::mesh(2),
-                defaults().password(PASSWORD),
-                "established encrypted fastdp",
-            ),
-        );
-    }
+        ("weave", open(), defaults(), fast),
+        ("weave, Kubernetes", open(), defaults().kubernetes(), fast),
+        (
+            "weave, relayed",
+            paths::for_benchmark(Plan::line(3)),
+            defaults(),
+            fast,
+        ),
+        ("weave, XDP on veth", open(), defaults().arg("--xdp=native"), fast),
+        ("sleeve", open(), defaults().no_fastdp(), sleeve),
+    ]);
     let (mut labs, mut tunnels, mut memory) = (Vec::new(), Vec::new(), Vec::new());
     let mut paths = vec![paths::native("native", &plain)?];
     if !arguments.ipv6 {
         paths.push(paths::kernel_vxlan(&plain)?);
     }
     for (name, plan, options, state) in overlays {
-        let plan = paths::for_benchmark(plan.underlay(underlay).options(options));
+        let plan = plan.underlay(underlay).options(options);
         let lab = plan.build(&format!("bench{}", labs.len()))?;
         paths.push(paths::weave(name, &lab, state)?);
         if name.contains("Kubernetes") {

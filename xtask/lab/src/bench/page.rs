@@ -11,14 +11,19 @@ use super::memory::Memory;
 use super::report::{self, Series, Spread};
 use crate::shell::{output_of, root};
 
+/// Path that `weave init` gives if the kernel has ESP.
+pub const INIT_ESP: &str = "weave init, ESP";
+/// Path that it gives otherwise.
+pub const INIT_SLEEVE: &str = "weave init, sleeve";
+
 /// Paths in the chart, with their labels and whether they are weave's.
 const BARS: [(&str, &str, bool); 6] = [
-    ("weave", "weave, no password", true),
-    ("kernel vxlan", "the kernel's VXLAN, unencrypted", false),
-    ("weave, password", "weave, password, ESP", true),
-    ("sleeve, password", "weave, password, sleeve", true),
-    ("wireguard-go", "wireguard-go", false),
-    ("Nebula", "Nebula", false),
+    (INIT_ESP, "weave init: encrypted in the kernel", true),
+    (INIT_SLEEVE, "weave init: encrypted in userspace", true),
+    ("wireguard-go", "wireguard-go: encrypted in userspace", false),
+    ("Nebula", "Nebula: encrypted in userspace", false),
+    ("weave", "weave: unencrypted", true),
+    ("kernel vxlan", "Linux VXLAN: unencrypted", false),
 ];
 const OURS: RGBColor = RGBColor(0x1f, 0x6f, 0xeb);
 const OTHERS: RGBColor = RGBColor(0xa0, 0xa8, 0xb0);
@@ -59,7 +64,7 @@ impl Results {
     fn fill(&self, template: &str) -> String {
         let rows: String = self.memory.iter().map(|row| format!("\n{row}")).collect();
         let esp = if self.has_esp {
-            "The row *weave, password* shows it."
+            "The row *weave init, ESP* shows it."
         } else {
             "The kernel of this machine has no ESP, so that page has only counts of instructions."
         };
@@ -107,13 +112,13 @@ impl Results {
         let area = SVGBackend::new(path, (720, 90 + 34 * u32::try_from(bars.len())?)).into_drawing_area();
         area.fill(&WHITE)?;
         let area = area.titled(
-            "One TCP stream between containers, as a part of the bare network's speed",
+            "Throughput of one TCP stream (1.0 = the hosts' own network)",
             ("sans-serif", 20),
         )?;
         let widest = bars.iter().map(|(_, ratio, _)| *ratio).fold(1.0, f64::max);
         let mut chart = ChartBuilder::on(&area)
             .margin(12)
-            .margin_left(250)
+            .margin_left(290)
             .x_label_area_size(24)
             .build_cartesian_2d(0.0..widest + 0.09, 0.0..bars.len() as f64)?;
         let font = || TextStyle::from(("sans-serif", 17));
