@@ -301,18 +301,21 @@ fn pid(host: &Host) -> Result<i32> {
 /// If the process has ended.
 pub fn sample(pid: i32) -> Result<Usage> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let field = |name: &str| {
-        let rest = status.lines().find_map(|line| line.strip_prefix(name));
-        let number = rest.and_then(|rest| rest.split_whitespace().next());
-        number
-            .and_then(|number| number.parse::<u32>().ok())
-            .with_context(|| format!("the process status has no field {name}"))
-    };
+    let field = |name| status_field(&status, name);
     Ok(Usage {
         memory: f64::from(field("VmRSS:")?) / 1024.0,
         descriptors: fs::read_dir(format!("/proc/{pid}/fd"))?.count(),
         threads: field("Threads:")? as usize,
     })
+}
+
+/// Returns a number from the text of `/proc/PID/status`.
+pub(crate) fn status_field(status: &str, name: &str) -> Result<u32> {
+    let rest = status.lines().find_map(|line| line.strip_prefix(name));
+    let number = rest.and_then(|rest| rest.split_whitespace().next());
+    number
+        .and_then(|number| number.parse().ok())
+        .with_context(|| format!("the process status has no field {name}"))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use weave_tests::chaos::Chaos;
+use weave_tests::chaos::installed;
 use weave_tests::chaos::packaged::PackagedChaos;
 
 /// Default seed: it leads to 28 actions of 20 kinds.
@@ -26,7 +27,7 @@ fn clients_live_through_the_faults_of_a_packaged_daemon() {
         strict: false,
         replay: format!("WEAVE_CHAOS_SEED={seed} cargo xtask test chaos"),
     };
-    PackagedChaos::plan().test("packaged", |lab| {
+    installed::plan().test("packaged", |lab| {
         let events = chaos.run(lab)?;
         let _ignored = write!(std::io::stderr(), "{events}");
         Ok(())

@@ -18,9 +18,11 @@
 pub mod check;
 mod clients;
 pub mod http;
+pub mod installed;
 pub mod packaged;
 pub mod pings;
 pub mod plan;
+pub mod steady;
 pub mod world;
 
 use std::fmt;

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, anyhow, ensure};
-use weave_tests::chaos::Chaos;
 use weave_tests::chaos::packaged::PackagedChaos;
+use weave_tests::chaos::{Chaos, installed, steady};
 use weave_tests::hostile::Hostile;
 use weave_tests::lab::{Options, Plan};
 use weave_tests::soak::Soak;
@@ -47,6 +47,8 @@ enum Part {
     Chaos,
     /// The .deb with systemd and Docker: nginx and Redis live through restarts, upgrades, crashes and hangs
     Packaged,
+    /// The same set-up without restarts: memory, descriptors and data stay flat while containers come and go
+    Steady,
     /// Simulated clusters, one seed after another
     Sim,
     /// Network policy: a million connections, and a thousand containers that send as they start
@@ -65,7 +67,8 @@ pub fn run(args: &Args) -> Result<()> {
     );
     ensure!((3..=30).contains(&args.hosts), "between 3 and 30 hosts");
     let wanted = |part| args.only.is_none_or(|only| only == part);
-    if wanted(Part::Packaged) && !args.hostile && !args.built {
+    let needs_package = wanted(Part::Packaged) || wanted(Part::Steady);
+    if needs_package && !args.hostile && !args.built {
         crate::setup::for_tests()?;
         // This program makes the package.
         xtask::build::program("xtask")?;
@@ -89,6 +92,13 @@ pub fn run(args: &Args) -> Result<()> {
     }
     if wanted(Part::Packaged) {
         packaged(args)?;
+    }
+    if wanted(Part::Steady) {
+        heading(&format!(
+            "Everyday use for {minutes} minutes with the package, systemd and Docker"
+        ));
+        let lab = installed::plan().build("steady")?;
+        steady::run(&lab, Duration::from_secs_f64(minutes * 60.0))?;
     }
     if wanted(Part::Policy) {
         let plan = || Plan::mesh(2).without_keys().dual_stack();
@@ -160,7 +170,7 @@ fn packaged(args: &Args) -> Result<()> {
         strict: true,
         replay: format!("cargo xtask soak --only packaged --minutes {minutes} --seed {seed}"),
     };
-    print!("{}", chaos.run(&PackagedChaos::plan().build("packaged")?)?);
+    print!("{}", chaos.run(&installed::plan().build("packaged")?)?);
     Ok(())
 }
 
