@@ -398,33 +398,92 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
         });
 }
 
+/// Opens a page in Chromium, and returns its document after the scripts have run.
+fn render(host: &Host, page: &str) -> Result<String> {
+    // The tests run as root, for whom Chromium has no sandbox.
+    let options = "--headless --no-sandbox --disable-gpu --disable-background-networking \
+        --disable-component-update --window-size=1600,1000 --virtual-time-budget=1500 --dump-dom";
+    let directory = tempfile::tempdir()?;
+    let profile = directory.path().display();
+    host.sh(&format!("chromium {options} --user-data-dir={profile} '{page}'"))
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_browser_shows_the_map_and_takes_names_for_text() {
     const HOSTILE: &str = "</script><img src=x>";
     let hostile = closed().arg(&format!("--nickname={HOSTILE}"));
-    Plan::mesh(2).without_keys().options(closed()).host_options(2, hostile).test("map", |lab: &Lab| {
+    Plan::mesh(2)
+        .without_keys()
+        .options(closed())
+        .host_options(2, hostile)
+        .test("map", |lab: &Lab| {
+            need("chromium")?;
+            let ([client, _, server], host, directory) =
+                (App::launch_trio(lab)?, lab.host(1)?, tempfile::tempdir()?);
+            apply(host, &[deny_egress("client", "server")])?;
+            client.cannot_connect(&server.listen(80)?)?;
+            let map = host.spawn(&[&host.binary().to_string_lossy(), "map"])?;
+            let address = wait_for("the address", LIMIT, || {
+                Ok(map
+                    .printed()?
+                    .split_whitespace()
+                    .find(|word| word.starts_with("http"))
+                    .map(str::to_owned))
+            })?;
+            let (root, _token) = address
+                .trim_end_matches('/')
+                .rsplit_once('/')
+                .context("no token")?;
+            ensure!(!host.exec(&["curl", "-sf", &format!("{root}/data")])?.success());
+            let file = directory.path().join("map.html").display().to_string();
+            let shows = |page: &str, parts: &[&str]| {
+                wait_for(page, 4 * LIMIT, || {
+                    host.weave(&["map", "--output", &file])?.ok()?;
+                    let document = render(host, page)?;
+                    let (shown, _scripts) = document.split_once("</main>").context("no page")?;
+                    ensure!(
+                        parts.iter().all(|part| shown.contains(part)) && !shown.contains("><img src=\"x\""),
+                        "{shown}"
+                    );
+                    Ok(Some(()))
+                })
+            };
+            shows(
+                &address,
+                &["class=\"edge denied\"", ">80/tcp<", ">stranger<", "live, from h1"],
+            )?;
+            shows(
+                &format!("file://{file}#hosts"),
+                &[
+                    "class=\"edge bypass\"",
+                    "&lt;/script&gt;&lt;img src=x&gt;",
+                    "snapshot of",
+                ],
+            )
+        });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_browser_draws_four_projects_without_overlaps_and_marks_ended_containers() {
+    // Recorded from four Compose projects on three hosts.
+    const PROJECTS: &str = include_str!("../data/map/projects.json");
+    const CHECK: &str = include_str!("../data/map/check.js");
+    Plan::mesh(1).test("map-layout", |lab: &Lab| {
         need("chromium")?;
-        let ([client, _, server], host, directory) = (App::launch_trio(lab)?, lab.host(1)?, tempfile::tempdir()?);
-        apply(host, &[deny_egress("client", "server")])?;
-        client.cannot_connect(&server.listen(80)?)?;
-        let map = host.spawn(&[&host.binary().to_string_lossy(), "map"])?;
-        let address = wait_for("the address", LIMIT, || Ok(map.printed()?.split_whitespace().find(|word| word.starts_with("http")).map(str::to_owned)))?;
-        let (root, _token) = address.trim_end_matches('/').rsplit_once('/').context("no token")?;
-        ensure!(!host.exec(&["curl", "-sf", &format!("{root}/data")])?.success());
+        lab.launch_all(&[])?;
+        let host = lab.host(1)?;
+        let directory = tempfile::tempdir()?;
         let file = directory.path().join("map.html").display().to_string();
-        let shows = |page: &str, parts: &[&str]| {
-            wait_for(page, 4 * LIMIT, || {
-                host.weave(&["map", "--output", &file])?.ok()?;
-                // The tests run as root, for whom Chromium has no sandbox.
-                let options = "--headless --no-sandbox --disable-gpu --disable-background-networking --disable-component-update --virtual-time-budget=1500 --dump-dom";
-                let document = host.sh(&format!("chromium {options} --user-data-dir={} '{page}'", directory.path().display()))?;
-                let (shown, _scripts) = document.split_once("</main>").context("no page")?;
-                ensure!(parts.iter().all(|part| shown.contains(part)) && !shown.contains("><img src=\"x\""), "{shown}");
-                Ok(Some(()))
-            })
-        };
-        shows(&address, &["class=\"edge denied\"", ">80 · denied<", ">stranger<", "live, from h1"])?;
-        shows(&format!("file://{file}#hosts"), &["class=\"edge bypass\"", "&lt;/script&gt;&lt;img src=x&gt;", "snapshot of"])
+        host.weave(&["map", "--output", &file])?.ok()?;
+        // The page's Content Security Policy allows no second script.
+        let page = std::fs::read_to_string(&file)?;
+        let (head, tail) = page.rsplit_once("</script>").context("no script")?;
+        std::fs::write(&file, format!("{head}{CHECK}check({PROJECTS});</script>{tail}"))?;
+        let document = render(host, &format!("file://{file}"))?;
+        let (_style, body) = document.split_once("</head>").context("no page")?;
+        ensure!(body.contains("Found 0 faults"), "{body}");
+        Ok(())
     });
 }

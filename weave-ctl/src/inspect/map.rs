@@ -35,18 +35,28 @@ pub(crate) struct MapArgs {
     json: bool,
 }
 
+/// The script of the page. Each part uses only those before it.
+const SCRIPT: &str = concat!(
+    include_str!("map/text.js"),
+    include_str!("map/graph.js"),
+    include_str!("map/layout.js"),
+    include_str!("map/route.js"),
+    include_str!("map/draw.js"),
+    include_str!("map/map.js"),
+);
+
 /// Returns the page. `snapshot` is its data in JSON, or `null` if it asks the server.
 fn page(snapshot: &str) -> String {
     let nonce = format!("{:032x}", rand::random::<u128>());
     let page = include_str!("map/page.html")
         .replace("NONCE", &nonce)
         .replace("/* STYLE */", include_str!("map/style.css"))
-        .replace("/* SCRIPT */", include_str!("map/map.js"));
+        .replace("/* SCRIPT */", SCRIPT);
     page.replacen("SNAPSHOT", &weave_api_types::escape_html(snapshot), 1)
 }
 
 pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
-    let mut watcher = Watcher::new(env.client());
+    let mut watcher = Watcher::new(env.client()).with_states();
     if args.json {
         return print_json(&watcher.settled().await?.to_json());
     }

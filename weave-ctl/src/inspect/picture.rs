@@ -15,6 +15,7 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct Watcher {
     client: Client,
+    wanted: Wanted,
     /// Time and aggregates of the previous cluster query.
     earlier: Option<(Instant, BTreeMap<Key, FlowAggregate>)>,
 }
@@ -31,16 +32,22 @@ impl Watcher {
     pub(super) fn new(client: Client) -> Self {
         Self {
             client,
+            wanted: Wanted {
+                watch: true,
+                ..Wanted::flows(u64::MAX)
+            },
             earlier: None,
         }
     }
 
+    /// Also asks which containers are stopped, paused or unhealthy.
+    pub(super) fn with_states(mut self) -> Self {
+        self.wanted.states = true;
+        self
+    }
+
     pub(super) async fn next(&mut self) -> Result<Picture, Failure> {
-        let wanted = Wanted {
-            watch: true,
-            ..Wanted::flows(u64::MAX)
-        };
-        let view = super::query_cluster(&self.client, wanted).await?;
+        let view = super::query_cluster(&self.client, self.wanted).await?;
         let now = Instant::now();
         let aggregates = summed(view.aggregates(), End::clone);
         let earlier = self.earlier.replace((now, aggregates.clone()));
