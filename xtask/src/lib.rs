@@ -4,6 +4,7 @@
 #![allow(clippy::missing_errors_doc, reason = "any error just fails the task")]
 
 pub mod audit;
+pub mod book;
 pub mod build;
 mod cnitool;
 mod cross;

@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
 use xtask::vm::{self, Arch, Kernel};
-use xtask::{audit, build, dist, fuzz, setup, setup_kubernetes, test};
+use xtask::{audit, book, build, dist, fuzz, setup, setup_kubernetes, test};
 
 /// Commands of the program `xtask-lab`, which defines their options.
 const IN_LAB: &str = "\
@@ -52,7 +52,7 @@ enum Task {
         /// Run only the tests with a Kubernetes cluster, which are skipped otherwise
         #[arg(long, conflicts_with_all = ["name", "kernel"])]
         kubernetes: bool,
-        /// Also run the tests with a Kubernetes cluster, `cargo doc` with its examples, and the audit
+        /// Also run the tests with a Kubernetes cluster, `cargo doc` with its examples, the build of the manual, and the audit
         #[arg(long, conflicts_with_all = ["name", "kernel", "kubernetes"])]
         all: bool,
         /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the group `smoke`, `datapaths`, `core-datapaths` or `optional-esp`
@@ -83,6 +83,8 @@ enum Task {
     },
     /// Build the files of a release into target/dist: archives, packages, images, chart, checksums, install.sh
     Dist(dist::Arguments),
+    /// Build the manual into target/book, and check its links
+    Book,
     /// Check the licences and versions of all crates, and the workflow of the hosted CI
     Audit {
         /// Also look all crates up in RustSec's database of security advisories, which needs access to GitHub
@@ -131,6 +133,7 @@ fn main() -> ExitCode {
             commands,
         } => vm::run(kernel, arch, &commands),
         Task::Dist(arguments) => dist::run(&arguments),
+        Task::Book => book::run(),
         Task::Fuzz(arguments) => fuzz::run(&arguments),
         Task::Audit { advisories: false } => audit::run(),
         Task::Audit { advisories: true } => audit::run().and_then(|()| audit::check_advisories()),

@@ -274,6 +274,23 @@ fn links_lead_somewhere() -> Result<()> {
     Ok(())
 }
 
+/// mdBook silently leaves out a page that its table of contents lacks.
+#[test]
+fn each_page_is_in_the_table_of_contents() -> Result<()> {
+    let files = files()?;
+    let summary = Path::new("docs/SUMMARY.md");
+    let mut listed = BTreeSet::from([summary.to_owned()]);
+    for link in links(files.get(summary).context("no docs/SUMMARY.md")?) {
+        listed.insert(target(Path::new("docs"), &link));
+    }
+    let pages = files
+        .keys()
+        .filter(|path| path.starts_with("docs") && path.extension().is_some_and(|kind| kind == "md"));
+    let missing = Vec::from_iter(pages.filter(|page| !listed.contains(*page)));
+    ensure!(missing.is_empty(), "add to docs/SUMMARY.md: {missing:?}");
+    Ok(())
+}
+
 /// Returns the paths from the root of the repository that a page names in backquotes.
 fn paths<'a>(text: &'a str, directories: &BTreeSet<String>) -> Vec<&'a str> {
     let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));

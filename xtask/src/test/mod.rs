@@ -16,7 +16,7 @@ use anyhow::{Result, anyhow, ensure};
 
 use crate::shell::{as_root, run as run_command, stdout_of};
 use crate::vm::Arch;
-use crate::{audit, build, setup, setup_kubernetes};
+use crate::{audit, book, build, setup, setup_kubernetes};
 use binaries::{END_TO_END, Test};
 use nextest::Build;
 use requirement::Requirement;
@@ -28,7 +28,7 @@ pub use results::Results;
 pub enum Scope<'a> {
     /// Format, lints, and all tests but those with Kubernetes.
     Default,
-    /// Also those, the documentation of the code, and the audit.
+    /// Also those, the documentation of the code, the manual, and the audit.
     All,
     /// Only the test, module or crate with this name.
     Named(&'a str),
@@ -64,6 +64,7 @@ pub fn run(scope: Scope) -> Results {
     };
     if scope == Scope::All {
         results.stage("Examples, and lints of BPF", |_| checks::before_tests());
+        results.stage("Manual", |_| book::run());
         match audit::actionlint() {
             Ok(_) => results.stage("Licences and workflow", |_| audit::run()),
             Err(error) => results.stage(
