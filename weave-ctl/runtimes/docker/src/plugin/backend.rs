@@ -12,9 +12,8 @@ use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::network::{Holder, Network, NetworkSpec, Networks};
 
-use super::server::Request;
 use super::starting::Starts;
-use super::{Refusal, joining, successor};
+use super::{Refusal, joining, server, successor};
 use crate::watcher::ADDRESS_TIMEOUT;
 
 /// Source of addresses and interfaces.
@@ -83,7 +82,7 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
     fn admit(
         &self,
         _docker: &str,
-        _request: &Request,
+        _request: &server::Request,
         _starts: &Starts,
     ) -> impl Future<Output = Result<(), Refusal>> + Send {
         std::future::ready(Ok(()))
@@ -200,7 +199,7 @@ impl Backend for Endpoints {
         Ok(attached.log().interface.mac.unwrap_or_default())
     }
 
-    async fn admit(&self, docker: &str, request: &Request, starts: &Starts) -> Result<(), Refusal> {
+    async fn admit(&self, docker: &str, request: &server::Request, starts: &Starts) -> Result<(), Refusal> {
         joining::admit(self, docker, request, starts).await
     }
 
