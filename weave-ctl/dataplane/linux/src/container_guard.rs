@@ -9,13 +9,9 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
-
 use crate::nfnetlink::kernel::{self, EQUAL, NOT_EQUAL};
-use crate::nfnetlink::{
-    compare, discard, expression, load, message, nested, number, numbers, text, transaction,
-};
-use crate::{NetError, Netlink, Netns, bridge, namespaces, plugin_pair, raw_netlink, secondary};
+use crate::nfnetlink::{self, compare, discard, expression, load, message, nested, number, numbers, text};
+use crate::{NetError, Netlink, Netns, bridge, namespaces, plugin_pair, secondary};
 
 const TABLE: &str = "weave-guard";
 const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -23,8 +19,6 @@ const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 const RUNTIME_PREFIX: &str = "eth";
 /// Maximum number of interfaces in a rule. The kernel allows 128 expressions.
 const MAX_INTERFACES: usize = 100;
-/// `NFPROTO_INET`.
-const FAMILY: u8 = 1;
 /// `NFT_META_NFPROTO`.
 const META_FAMILY: u32 = 15;
 
@@ -161,16 +155,16 @@ pub async fn remove_all(nl: &Netlink) -> Result<(), NetError> {
 }
 
 async fn send(ns: &Netns, messages: Vec<Vec<u8>>) -> Result<(), NetError> {
-    let exchange = move || {
-        let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
-        raw_netlink::exchange(&socket, &transaction(&messages), |_| {})
-    };
-    ns.try_run("change the nftables table weave-guard of a container", exchange)
-        .await
+    nfnetlink::send(
+        ns,
+        "change the nftables table weave-guard of a container",
+        messages,
+    )
+    .await
 }
 
 fn command(kind: u16, flags: i32, attributes: &[Vec<u8>]) -> Vec<u8> {
-    message(kind, flags as u16, FAMILY, 0, attributes)
+    message(kind, flags as u16, kernel::INET, 0, attributes)
 }
 
 fn table(kind: u16, flags: i32) -> Vec<u8> {

@@ -1,6 +1,17 @@
 //! Encoding of netlink requests to nftables (`linux/netfilter/nfnetlink.h`). Numbers in attributes are big-endian.
 
-use crate::raw_netlink;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+
+use crate::{NetError, Netns, raw_netlink};
+
+/// Runs a [`transaction`] in a namespace. Its last message must ask for an acknowledgement.
+pub(crate) async fn send(ns: &Netns, action: &'static str, messages: Vec<Vec<u8>>) -> Result<(), NetError> {
+    let exchange = move || {
+        let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
+        raw_netlink::exchange(&socket, &transaction(&messages), |_| {})
+    };
+    ns.try_run(action, exchange).await
+}
 
 /// Returns a netlink request for nftables. `resource`: the `res_id` of `struct nfgenmsg`, in host byte order.
 pub(crate) fn message(kind: u16, flags: u16, family: u8, resource: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
@@ -54,6 +65,7 @@ pub(crate) mod kernel {
     pub(crate) const EQUAL: u32 = 0;
     pub(crate) const NOT_EQUAL: u32 = 1;
     pub(crate) const DESTINATION_NAT: u32 = 1;
+    pub(crate) const INET: u8 = 1;
     pub(crate) const IPV4: u8 = 2;
 }
 

@@ -115,7 +115,7 @@ pub struct Config {
         help_heading = "Encryption"
     )]
     pub trusted_subnets: String,
-    /// With a password: encrypt in userspace (sleeve) only, not in the kernel with IPsec ESP
+    /// Encrypt in userspace (sleeve) only, not in the kernel with IPsec ESP
     #[arg(long, help_heading = "Encryption")]
     pub no_esp: bool,
     /// Replace the keys of traffic with weave peers after this time, on every transport

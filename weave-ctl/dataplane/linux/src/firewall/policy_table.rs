@@ -2,6 +2,7 @@
 //! (control.md 6.7).
 
 use super::nft;
+use crate::nfnetlink::{self, kernel};
 use crate::{NetError, Netns};
 
 const FAMILY: &str = "inet";
@@ -25,15 +26,26 @@ pub async fn apply(ns: &Netns, chains: Option<&str>) -> Result<(), NetError> {
     }
 }
 
-/// Removes the rules of one chain, if that exists.
+/// Removes the rules of one chain, if that exists. This needs no `nft`, for which Docker must not wait.
 ///
 /// # Errors
-/// If `nft` fails.
+/// If the kernel refuses.
 pub async fn flush(ns: &Netns, chain: &str) -> Result<(), NetError> {
-    if nft::list(ns, FAMILY, TABLE, Some(chain)).await.is_none() {
-        return Ok(());
-    }
-    nft::run_script(ns, format!("flush chain {FAMILY} {TABLE} {chain}\n")).await
+    let attributes = [nfnetlink::text(1, TABLE), nfnetlink::text(2, chain)];
+    let request = nfnetlink::message(
+        kernel::DELETE_RULE,
+        libc::NLM_F_ACK as u16,
+        kernel::INET,
+        0,
+        &attributes,
+    );
+    let flushed = nfnetlink::send(
+        ns,
+        "flush a chain of the nftables table weave-policy",
+        vec![request],
+    )
+    .await;
+    crate::link::ignore_errno(flushed, libc::ENOENT)
 }
 
 /// Returns the table in the format of `nft list`, without the values of its counters; `None` if it is missing.
