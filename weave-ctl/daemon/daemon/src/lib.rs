@@ -14,6 +14,8 @@ mod kubernetes;
 pub mod last_error;
 mod log_limit;
 mod logging;
+#[cfg(target_env = "gnu")]
+mod memory;
 mod option_warnings;
 pub mod options;
 mod peer_name;

@@ -69,11 +69,15 @@ pub fn run(mut options: LaunchOptions) -> anyhow::Result<()> {
         tracing::warn!(%error, "the configuration file is refused");
     }
     raise_file_limit()?;
+    #[cfg(target_env = "gnu")]
+    crate::memory::limit_retention();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .context("cannot start")?;
+    #[cfg(target_env = "gnu")]
+    runtime.spawn(crate::memory::release_regularly());
     let is_service = std::env::var_os("INVOCATION_ID").is_some() && std::os::unix::process::parent_id() == 1;
     let is_supervised = is_service || options.launch.is_some();
     let ended = runtime.block_on(async {

@@ -40,7 +40,8 @@ struct Record {
 /// Aggregates by their client, who alone loses some if it has too many. All outside addresses are one client.
 #[derive(Default)]
 pub(crate) struct History {
-    clients: BTreeMap<Option<End>, BTreeMap<Key, Record>>,
+    /// Most clients have one or two aggregates, and a map reserves room for eleven: boxes keep that small.
+    clients: BTreeMap<Option<End>, BTreeMap<Box<Key>, Box<Record>>>,
     len: usize,
     /// Number of connections that were not kept, and the time of the last, by the name of a container.
     lost: BTreeMap<String, (u64, u64)>,
@@ -66,7 +67,12 @@ impl History {
             }
             self.len += 1;
         }
-        let record = self.clients.entry(client).or_default().entry(key).or_default();
+        let record = self
+            .clients
+            .entry(client)
+            .or_default()
+            .entry(Box::new(key))
+            .or_default();
         record.seen = now;
         record.answered |= aggregate.answered;
         record.is_counted_by_pods = aggregate.is_counted_by_pods;
@@ -144,7 +150,7 @@ impl History {
                 port,
                 denied,
                 at_client,
-            } = key.clone();
+            } = Key::clone(key);
             let minutes = || record.minutes.iter().filter(|one| u64::from(one.0) >= start / 60);
 
             FlowAggregate {

@@ -59,7 +59,6 @@ pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
     let mut since = BTreeMap::<_, Instant>::new();
     loop {
         sleep(CHECK_INTERVAL).await;
-        release_memory();
         let Ok(report) = (status.report)(Detail::All).await else {
             continue;
         };
@@ -93,14 +92,5 @@ pub(super) async fn report_events(api: &Api, node: &str, status: &Status) {
                 }
             }
         }
-    }
-}
-
-/// Returns free memory to the kernel. A list of all pods takes several times what is kept of it, and glibc would hold on to that.
-fn release_memory() {
-    #[cfg(target_env = "gnu")]
-    // SAFETY: the function has no preconditions.
-    unsafe {
-        libc::malloc_trim(0);
     }
 }
