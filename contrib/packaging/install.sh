@@ -1,23 +1,26 @@
 #!/bin/sh
 # Installs weave @VERSION@, or replaces another version. It starts nothing that has not run before.
 #
-#     sh install.sh [--prefix DIR] [--from URL]
+#     sh install.sh [--prefix DIR] [--from URL] [--key FILE]
 #
 # The archive is taken from beside this script, or else downloaded. It must have the checksum that stands below, so
-# this script is the only file that you have to trust.
+# this script is the only file that you have to trust. If the release is signed, or --key names the publisher's public
+# key, that checksum must also be in a SHA256SUMS with a valid signature.
 
 # All work is in a function, so that a download of this script that breaks off does nothing.
 main() {
     set -eu
     prefix=/usr/local
     url='@URL@'
+    key='@KEY@'
     checksums='@CHECKSUMS@'
 
     while [ $# -gt 0 ]; do
         case $1 in
         --prefix) prefix=${2:?--prefix needs a directory} ;;
         --from) url=${2:?--from needs an address} ;;
-        *) fail "usage: sh install.sh [--prefix DIR] [--from URL]" ;;
+        --key) key=$(grep -E '^(ssh|ecdsa|sk)-' "${2:?--key needs a file}") || fail "--key needs a file with a public SSH key" ;;
+        *) fail "usage: sh install.sh [--prefix DIR] [--from URL] [--key FILE]" ;;
         esac
         shift 2
     done
@@ -34,6 +37,7 @@ main() {
     work=$(mktemp -d)
     trap 'rm -rf "$work"' EXIT
     trap 'exit 1' HUP INT TERM
+    [ -z "$key" ] || verify_signature
     fetch "$name.tar.gz" "$work/archive"
     found=$(sha256sum <"$work/archive")
     [ "${found%% *}" = "$expected" ] ||
@@ -66,6 +70,18 @@ main() {
     fi
 }
 
+# Fails unless $key has signed the archive's checksum.
+verify_signature() {
+    command -v ssh-keygen >/dev/null || fail "install OpenSSH's ssh-keygen, which verifies the signature"
+    fetch SHA256SUMS "$work/sums"
+    fetch SHA256SUMS.sig "$work/signature"
+    printf '%s\n' "$key" | sed 's/^/weave /' >"$work/signers"
+    ssh-keygen -Y verify -f "$work/signers" -I weave -n weave-release -s "$work/signature" <"$work/sums" ||
+        fail "SHA256SUMS has no valid signature from the publisher's key; nothing was installed"
+    grep -qxF "$expected  $name.tar.gz" "$work/sums" ||
+        fail "the signed SHA256SUMS belongs to another release than this script; nothing was installed"
+}
+
 # Copies a file of the release to $2.
 fetch() {
     if [ -f "$0" ] && [ -f "$(dirname "$0")/$1" ]; then
@@ -75,9 +91,9 @@ fetch() {
     [ -n "$url" ] || fail "put $1 beside this script, or name the address of its directory with --from"
     echo "Downloading $url/$1"
     if command -v curl >/dev/null; then
-        curl --fail --silent --show-error --location --output "$2" "$url/$1" || fail "the download has failed"
+        curl --fail --silent --show-error --location --output "$2" "$url/$1" || fail "cannot download $1"
     else
-        wget -q -O "$2" "$url/$1" || fail "the download has failed; it needs curl or wget"
+        wget -q -O "$2" "$url/$1" || fail "cannot download $1; that needs curl or wget"
     fi
 }
 

@@ -20,6 +20,14 @@ impl Release {
     /// # Errors
     /// If a .deb is wanted on another system than Debian, or `dist` fails.
     pub fn make(host: &Host, kind: &str, revision: u32) -> Result<Self> {
+        Self::make_with(host, kind, revision, &[])
+    }
+
+    /// Like [`Release::make`], with further options of `dist`.
+    ///
+    /// # Errors
+    /// As [`Release::make`].
+    pub fn make_with(host: &Host, kind: &str, revision: u32, options: &[&str]) -> Result<Self> {
         if kind == "deb" && !Path::new("/var/lib/dpkg/status").exists() {
             anyhow::bail!("needs dpkg");
         }
@@ -43,7 +51,8 @@ impl Release {
         ]);
         dist.env("DEBFULLNAME", "Test")
             .env("DEBEMAIL", "test@example.org");
-        dist.arg("--program")
+        dist.args(options)
+            .arg("--program")
             .arg(program)
             .arg("--out")
             .arg(release.directory());

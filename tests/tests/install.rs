@@ -166,6 +166,75 @@ fn the_script_installs_a_download_and_refuses_a_changed_one() {
     });
 }
 
+/// Changes to a signed release or to the call of its script, each with the reason for which the script must refuse.
+const FORGERIES: [(&str, &str); 10] = [
+    ("rm SHA256SUMS.sig", "SHA256SUMS.sig"),
+    ("echo >> SHA256SUMS", "no valid signature"),
+    ("sign stranger weave-release", "no valid signature"),
+    ("sign publisher git", "no valid signature"),
+    (
+        "sed -i /tar.gz/d SHA256SUMS; sign publisher weave-release",
+        "another release",
+    ),
+    ("echo >> $(ls *.tar.gz)", "has the checksum"),
+    ("set -- --key ../stranger.pub", "no valid signature"),
+    ("set -- --key /dev/null", "public SSH key"),
+    (
+        r#"sed -i "/key='/s/=.*/=/" install.sh; rm *.sig; set -- --key ../publisher.pub"#,
+        "SHA256SUMS.sig",
+    ),
+    (
+        "for tool in sh uname sed mkdir mktemp rm; do ln -s $(command -v $tool) .; done; PATH=$PWD",
+        "install OpenSSH",
+    ),
+];
+
+#[test]
+#[ignore = "needs root"]
+fn a_signed_release_is_installed_only_with_its_signature() {
+    Plan::mesh(1).test("signed", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let directory = tempfile::tempdir()?;
+        let work = directory.path().display();
+        host.sh(&format!("for name in publisher stranger; do ssh-keygen -t ed25519 -N '' -C \"it's me\" -f {work}/$name; done"))?;
+        let release = Release::make_with(host, "archive", 1, &[&format!("--sign-key={work}/publisher")])?;
+        let install_after = |change: &str| {
+            let script = format!(
+                "sign() {{ ssh-keygen -Y sign -f ../$1 -n $2 < SHA256SUMS > SHA256SUMS.sig; }}
+                 cd {work}; rm -rf copy; cp -r {} copy; cd copy
+                 {change}; sh install.sh --prefix {work} \"$@\"",
+                release.directory().display()
+            );
+            host.exec(&["sh", "-ec", &script])
+        };
+        let is_installed = || directory.path().join("bin/weave-ctl").exists();
+        for (change, reason) in FORGERIES {
+            let refusal = install_after(change)?.fails_with(1)?;
+            ensure!(refusal.contains(reason) && !is_installed(), "{change}: {refusal}");
+        }
+        install_after("true")?.ok()?;
+        install_after("set -- --key ../publisher.pub")?.ok()?;
+        check_sbom(&release, &directory.path().join("bin/weave-ctl"))
+    });
+}
+
+/// Checks that the SBOM describes this program, and nothing that only builds or tests it.
+fn check_sbom(release: &Release, program: &std::path::Path) -> Result<()> {
+    let sbom = fs::read_to_string(release.file(".cdx.json")?)?;
+    ensure!(
+        sbom.contains(&weave_image::sha256(program)?),
+        "the SBOM has another checksum"
+    );
+    let lists = |name: &str| sbom.contains(&format!("/{name}@"));
+    for name in ["tokio", "ring", "aya-ebpf", "glibc"] {
+        ensure!(lists(name), "the SBOM lacks {name}");
+    }
+    for name in ["proptest", "plotters", "serde_derive", "cc", "windows-sys"] {
+        ensure!(!lists(name), "the SBOM lists {name}");
+    }
+    Ok(())
+}
+
 /// Copies `weave-ctl` alone into a directory of the host, and returns its path.
 fn copy_program(host: &Host) -> Result<String> {
     let path = host.run_dir().with_file_name("weave-ctl").display().to_string();

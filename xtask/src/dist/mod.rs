@@ -1,8 +1,11 @@
 //! `cargo xtask dist` and `cargo xtask install`: the files of a release (docs/guides/install.md).
 
+mod crates;
 mod licences;
 mod packages;
 mod place;
+mod sbom;
+mod signing;
 mod tree;
 
 use std::fs;
@@ -12,6 +15,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use place::Place;
+use signing::SigningKey;
 use weave_image::{sha256, tar};
 
 use crate::build;
@@ -26,7 +30,7 @@ const IMAGE_SUITE: &str = "bookworm";
 #[derive(Debug, Default, clap::Args)]
 #[command(
     after_help = "Examples:\n  cargo xtask dist\n  cargo xtask dist --arch amd64 deb image\n  \
-    cargo xtask dist --place https://example.org/weave"
+    cargo xtask dist --place https://example.org/weave --sign-key ~/.ssh/weave-release"
 )]
 pub struct Arguments {
     /// Kinds of files [default: all]
@@ -37,6 +41,9 @@ pub struct Arguments {
     /// Address at which downloads and images will be published; install.sh, chart and manifest then refer to it
     #[arg(long, value_name = "URL")]
     place: Option<Place>,
+    /// Private SSH key that signs SHA256SUMS; install.sh then requires that signature
+    #[arg(long, value_name = "FILE")]
+    sign_key: Option<PathBuf>,
     /// Directory for the files [default: target/dist]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
@@ -65,6 +72,7 @@ enum Kind {
 
 /// Builds the files of a release.
 pub fn run(arguments: &Arguments) -> Result<()> {
+    let key = arguments.sign_key.as_deref().map(SigningKey::open).transpose()?;
     let out = std::path::absolute(arguments.out.clone().unwrap_or_else(|| target().join("dist")))?;
     if arguments.out.is_none() {
         let _missing = fs::remove_dir_all(&out);
@@ -77,7 +85,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     );
     let work = out.join("work");
     fs::create_dir(&work)?;
-    let made = make(arguments, &work, &out);
+    let made = make(arguments, key.as_ref(), &work, &out);
     fs::remove_dir_all(&work)?;
     made?;
     heading(&out.display().to_string());
@@ -91,21 +99,24 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         println!("{:>8.1} MB  {name}", fs::metadata(&file)?.len() as f64 / 1e6);
         sums += &format!("{}  {name}\n", sha256(&file)?);
     }
-    Ok(fs::write(out.join("SHA256SUMS"), sums)?)
+    let checksums = out.join("SHA256SUMS");
+    fs::write(&checksums, sums)?;
+    key.map_or(Ok(()), |key| key.sign(&checksums))
 }
 
-fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
+fn make(arguments: &Arguments, key: Option<&SigningKey>, work: &Path, out: &Path) -> Result<()> {
     let wants = |kind| arguments.kinds.is_empty() || arguments.kinds.contains(&kind);
     let place = arguments.place.clone().unwrap_or_default();
     let program_for = |arch| arguments.program.clone().map_or_else(|| build::release(arch), Ok);
-    let notices = licences::notices()?;
+    let mut architectures = Arch::value_variants().to_vec();
+    architectures.retain(|arch| arguments.arch.is_empty() || arguments.arch.contains(arch));
+    let crates = architectures.iter().copied().map(crates::contained);
+    let crates = crates.collect::<Result<Vec<_>>>()?;
+    let notices = licences::notices(crates.iter().flatten())?;
     fs::write(out.join("THIRD-PARTY-LICENSES.txt"), &notices)?;
     let generator = program_for(Arch::HOST)?;
     let mut archives = String::new();
-    for arch in Arch::value_variants().iter().copied() {
-        if !arguments.arch.is_empty() && !arguments.arch.contains(&arch) {
-            continue;
-        }
+    for (arch, crates) in architectures.into_iter().zip(&crates) {
         heading(&format!("Release for {arch}"));
         let program = if arch == Arch::HOST {
             generator.clone()
@@ -119,6 +130,8 @@ fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
             notices: &notices,
         };
         let name = format!("weave-{VERSION}-linux-{arch}");
+        let sbom = sbom::document(&program, arch, crates)?;
+        fs::write(out.join(format!("{name}.cdx.json")), sbom)?;
         if wants(Kind::Archive) {
             files.write(&directory.join(&name), "/usr/local")?;
             let archive = out.join(format!("{name}.tar.gz"));
@@ -164,11 +177,11 @@ fn make(arguments: &Arguments, work: &Path, out: &Path) -> Result<()> {
         }
     }
     if wants(Kind::Archive) {
-        let script = template("install.sh")?.replace("@URL@", &place.downloads);
-        fs::write(
-            out.join("install.sh"),
-            script.replace("@CHECKSUMS@", archives.trim_end()),
-        )?;
+        let script = template("install.sh")?
+            .replace("@URL@", &place.downloads)
+            .replace("@KEY@", key.map_or("", |key| &key.public))
+            .replace("@CHECKSUMS@", archives.trim_end());
+        fs::write(out.join("install.sh"), script)?;
     }
     if wants(Kind::Chart) {
         chart(&place, work, out)?;

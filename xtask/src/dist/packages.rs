@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use super::tree::{Sources, write_file};
 use super::{VERSION, template};
@@ -12,6 +12,8 @@ use crate::setup;
 use crate::shell::{output_of, root, run};
 use crate::vm::Arch;
 
+/// Maintainer of packages that are built without Git. The field is required, and mail to this domain goes nowhere.
+const NO_MAINTAINER: &str = "Local build <nobody@weave.invalid>";
 /// Scripts of both packages, by Debian's names.
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 /// Shell commands that complete the files of a .deb (Debian Policy 5.6.20 and 12.7).
@@ -113,7 +115,7 @@ impl Package<'_> {
             .replace("@PACKAGE_VERSION@", &VERSION.replace('-', "~"))
             .replace("@REVISION@", &self.revision.to_string())
             .replace("@ARCH@", &self.arch.to_string())
-            .replace("@MAINTAINER@", &maintainer()?)
+            .replace("@MAINTAINER@", &maintainer())
             .replace("@DATE@", &date))
     }
 }
@@ -126,12 +128,12 @@ fn tool(program: &str) -> Command {
 }
 
 /// Returns `NAME <ADDRESS>` from Debian's usual variables, or else of the author of the last commit.
-fn maintainer() -> Result<String> {
+fn maintainer() -> String {
     let given = env::var("DEBFULLNAME").ok().zip(env::var("DEBEMAIL").ok());
     let given = given.map(|(name, address)| format!("{name} <{address}>"));
     given
         .or_else(|| last_commit("%an <%ae>"))
-        .context("packages need a maintainer: set DEBFULLNAME and DEBEMAIL")
+        .unwrap_or_else(|| NO_MAINTAINER.to_owned())
 }
 
 fn last_commit(format: &str) -> Option<String> {
