@@ -1,5 +1,5 @@
 # Alert rules for Prometheus: `rule_files: [alerts.yml]`. What the metrics mean: docs/reference/monitoring.md.
-# They take the job's name for `weave`; adapt the first rule if yours is another.
+# The job must be called `weave`. After a change, run `promtool test rules alerts.test.yml`.
 groups:
   - name: weave
     rules:
@@ -9,7 +9,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "weave on {{ $labels.instance }} does not answer"
-          description: "Traffic goes on in the kernel, but nobody follows changes. Run 'weave doctor' there."
+          description: "The fast path keeps forwarding, but sleeve does not. Run 'weave doctor' there."
 
       - alert: WeaveRestarts
         expr: changes(process_start_time_seconds{job="weave"}[1h]) > 2
@@ -19,12 +19,13 @@ groups:
 
       - alert: WeaveNoPeers
         expr: >
-          sum by (instance) (weave_connections{state="established"}) == 0
-          and sum by (instance) (weave_connections{state!="established"}) > 0
+          sum by (instance) (weave_connections) > 0
+          unless sum by (instance) (weave_connections{state="established"}) > 0
+          unless sum by (instance) (weave_working_paths) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} is connected with no peer"
+          summary: "{{ $labels.instance }} has no connection to any peer"
           description: "'weave status connections' tells why the attempts fail."
 
       - alert: WeaveConnectionsFail
@@ -42,7 +43,11 @@ groups:
           summary: "connections of {{ $labels.instance }} break more than once a minute"
 
       - alert: WeaveNotOnFastPath
-        expr: sum by (instance, peer, nickname, reason) (weave_connection_fallback) > 0
+        # Sleeve is normal if you have chosen it, if a kernel lacks ESP, or if it is the better path.
+        expr: >
+          sum by (instance, peer, nickname, reason) (weave_connection_fallback{
+            reason!~"--no-fastdp|fastdp cannot encrypt.*|the peer does not offer.*|Open vSwitch cannot.*|the fast path.*"
+          }) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -85,7 +90,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} can save nothing: no container gets an address there"
+          summary: "{{ $labels.instance }} cannot write to its disk, so new containers get no address"
           description: "'weave status' and 'weave doctor' tell why."
 
       - alert: WeaveAddressesRunOut
@@ -110,14 +115,14 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "no upstream server answers many DNS queries of {{ $labels.instance }}"
+          summary: "more than 20 % of the DNS queries that {{ $labels.instance }} forwards fail"
 
       - alert: WeaveGossipSkipped
         expr: rate(weave_gossip_skipped_total[15m]) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} gets gossip that makes no sense on channel {{ $labels.channel }}"
+          summary: "{{ $labels.instance }} receives invalid gossip on channel {{ $labels.channel }}"
 
       - alert: WeaveFewDescriptorsLeft
         expr: process_open_fds{job="weave"} / process_max_fds{job="weave"} > 0.9
@@ -125,3 +130,105 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "weave on {{ $labels.instance }} has nearly used up its file descriptors"
+
+  - name: weave-paths
+    rules:
+      - alert: WeaveNoPath
+        expr: weave_working_paths == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has no working path to {{ $labels.nickname }}"
+          description: "Run 'weave status paths' there."
+
+      - alert: WeavePathLosesPackets
+        expr: max without (transport) (weave_path_loss_ratio) > 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "the path from {{ $labels.instance }} to {{ $labels.nickname }} loses {{ $value | humanizePercentage }} of its probes"
+          description: "Run 'weave status paths' there."
+
+      - alert: WeavePathIndirect
+        expr: weave_path_loss_ratio{transport=~"relay|sleeve-in-tcp"}
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.instance }} reaches {{ $labels.nickname }} by {{ $labels.transport }}"
+          description: "A direct UDP path would be faster. 'weave doctor' says what prevents it."
+
+  - name: weave-networks
+    rules:
+      - alert: WeaveNetworkConflict
+        expr: max by (job, state) (weave_networks{state!="active"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} named networks are {{ $labels.state }}"
+          description: "'weave doctor' names the containers that have to reconnect."
+
+      - alert: WeaveNetworkPoolFull
+        expr: max by (job) (weave_network_pool_used_ratio) >= 0.9
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "the pool of named networks is {{ $value | humanizePercentage }} full"
+          description: "Remove unused networks: see 'weave network ls'."
+
+      - alert: WeaveDuplicateAddresses
+        expr: weave_ipam_duplicate_addresses > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} addresses on {{ $labels.instance }} are also in use on another host"
+          description: "Run 'weave doctor' there."
+
+      - alert: WeavePolicyNotEnforced
+        expr: weave_policy_failing > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "the kernel of {{ $labels.instance }} does not have the current policies"
+          description: "Run 'weave doctor' there."
+
+  - name: weave-membership
+    rules:
+      - alert: WeaveHostUnreachable
+        expr: count by (job, peer, nickname) (weave_host_unreachable)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} hosts cannot reach {{ $labels.nickname }}"
+          description: "If it will not return, run 'weave revoke' on an admin."
+
+      - alert: WeaveNoAdmin
+        expr: sum by (instance) (weave_hosts) unless sum by (instance) (weave_hosts{role="admin", reachable="yes"})
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach an admin"
+          description: "Invitations, policy changes and leases need one. If all are lost, run 'weave recover'."
+
+      - alert: WeaveHostExcluded
+        expr: weave_host_excluded > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "the cluster does not accept {{ $labels.instance }}"
+          description: "'weave doctor' there says why."
+
+      - alert: WeaveLeaseExpired
+        expr: weave_lease_remaining_seconds == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the ephemeral host {{ $labels.instance }} has no lease, so its containers are disconnected"
+          description: "It must reach the admin that invited it."
+
+      - alert: WeaveClusterNotLocked
+        expr: min by (job) (weave_cluster_locked) == 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster has host keys, but still accepts its password"
+          description: "Run 'weave lock' on an admin."

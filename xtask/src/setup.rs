@@ -41,7 +41,7 @@ pub const DOCKER: [(&str, &str); 4] = [
     ("busybox", "busybox-static"),
 ];
 /// Programs that single tests need.
-const TESTS: [(&str, &str); 15] = [
+const TESTS: [(&str, &str); 17] = [
     ("chromium", "chromium"),
     ("firewalld", "firewalld"),
     ("/lib/systemd/systemd", "systemd"),
@@ -53,6 +53,8 @@ const TESTS: [(&str, &str); 15] = [
     ("haproxy", "haproxy"),
     ("redis-server", "redis-server"),
     ("podman", "podman"),
+    ("promtool", "prometheus"),
+    ("ssh-keygen", "openssh-client"),
     (
         "/usr/lib/python3/dist-packages/docker/__init__.py",
         "python3-docker",
@@ -76,13 +78,14 @@ pub const CNI: [(&str, &str); 3] = [
 /// Programs that only measurements need, installed by `cargo xtask setup --bench`.
 pub const BENCH: [(&str, &str); 2] = [("dnsperf", "dnsperf"), ("dnsmasq", "dnsmasq-base")];
 /// Services contained in these packages. They stay disabled, as the user has not asked for them.
-const SERVICES: [(&str, &[&str]); 8] = [
+const SERVICES: [(&str, &[&str]); 9] = [
     ("docker.io", &["docker.service", "docker.socket"]),
     ("containerd", &["containerd.service"]),
     ("firewalld", &["firewalld.service"]),
     ("nginx", &["nginx.service"]),
     ("caddy", &["caddy.service"]),
     ("haproxy", &["haproxy.service"]),
+    ("prometheus", &["prometheus.service"]),
     ("redis-server", &["redis-server.service"]),
     (
         "podman",

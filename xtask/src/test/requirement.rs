@@ -27,11 +27,12 @@ pub enum Requirement {
     LegacyIptables,
     MeshLibrary,
     Podman4,
+    Promtool,
     Schemathesis,
 }
 
 impl Requirement {
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 15] = [
         Self::Root,
         Self::Esp,
         Self::Netkit,
@@ -45,6 +46,7 @@ impl Requirement {
         Self::LegacyIptables,
         Self::MeshLibrary,
         Self::Podman4,
+        Self::Promtool,
         Self::Schemathesis,
     ];
 
@@ -77,6 +79,7 @@ impl Requirement {
             Self::LegacyIptables => "iptables-legacy",
             Self::MeshLibrary => "Weave Net's mesh library",
             Self::Podman4 => "podman 4",
+            Self::Promtool => "promtool",
             Self::Schemathesis => "schemathesis",
         }
     }
@@ -109,6 +112,7 @@ impl Requirement {
             Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
             Self::MeshLibrary => "go version && test -d /usr/share/gocode/src/github.com/weaveworks/mesh",
             Self::Podman4 => r"podman --version | grep 'version 4\.'",
+            Self::Promtool => "promtool --version",
         };
         format!("unshare --net sh -c {} >/dev/null 2>&1", quote(script))
     }
@@ -122,6 +126,7 @@ impl Requirement {
             Self::Schemathesis => "cargo xtask test, with access to PyPI",
             Self::Compose2 => "cargo xtask test, with micromamba installed",
             Self::Criu => "install a version that supports this kernel",
+            Self::Promtool => "install Prometheus",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",
             Self::Cnitool | Self::Dpkg | Self::MeshLibrary | Self::Podman4 => "run the tests on Debian 12",
         }

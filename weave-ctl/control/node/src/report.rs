@@ -84,7 +84,7 @@ impl Sources<'_> {
         let ipv6_prefix = self.config.ipv6.map(|range| range.prefix().to_string());
         let ipam = gossip.addresses(self.time, |addresses, out| addresses.allocator().report(out));
         let (trust, around) = gossip.trust_with_surroundings(self.time);
-        let mut cluster = trust.report(&around, detail, self.lease_left);
+        let mut cluster = trust.report(&around, self.lease_left);
         let ours = trust.credentials().cloned();
         if let Some(cluster) = cluster.as_mut().filter(|_| detail == Detail::All)
             && let Some(authority) = &self.authority

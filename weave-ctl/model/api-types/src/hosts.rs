@@ -55,7 +55,7 @@ pub struct Cluster {
     /// Addresses, names and projects of this host that the other hosts refuse.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<Refused>,
-    /// Hosts by nickname; empty in a report for metrics.
+    /// Hosts by nickname.
     pub hosts: Vec<Host>,
 }
 

@@ -3,7 +3,22 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weave_types::address::Cidr;
-use weave_types::network::State;
+use weave_types::network::{self, MAX_NETWORKS, State};
+
+use crate::Report;
+
+impl Report {
+    /// Returns the pool of named networks, if there is one, and how full it is, in percent.
+    #[must_use]
+    pub fn network_pool(&self) -> Option<(Cidr, u8)> {
+        let ipam = self.ipam.as_ref()?;
+        let pool = network::pool(ipam.range.parse().ok()?, ipam.default_subnet.parse().ok()?)?;
+        let used: u64 = self.networks.iter().map(|network| network.subnet.size()).sum();
+        let by_size = used * 100 / pool.size();
+        let by_count = (self.networks.len() * 100 / MAX_NETWORKS) as u64;
+        Some((pool, by_size.max(by_count).min(100).try_into().ok()?))
+    }
+}
 
 /// Whether a network agrees with the others. Only a partition leads to a state other than `active`.
 #[derive(

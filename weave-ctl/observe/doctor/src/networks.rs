@@ -2,12 +2,11 @@
 
 use weave_api_types::Report;
 use weave_api_types::network::{NamedNetwork, NetworkState};
-use weave_types::network::{self, MAX_NETWORKS};
 
 use super::{Code, Finding, View, list};
 
 /// Use of the pool from which it is reported, in percent.
-const NEARLY_FULL: u64 = 90;
+const NEARLY_FULL: u8 = 90;
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let networks = &view.report.networks;
@@ -72,9 +71,11 @@ fn weave_net_hosts(view: &View<'_>) -> Option<Finding> {
 
 fn pool(report: &Report) -> Option<Finding> {
     let ipam = report.ipam.as_ref()?;
-    let pool = network::pool(ipam.range.parse().ok()?, ipam.default_subnet.parse().ok()?);
+    let pool = report.network_pool();
     let subnets = || report.networks.iter().map(|network| network.subnet);
-    let Some(pool) = pool.filter(|pool| subnets().all(|subnet| pool.range().contains(subnet.addr))) else {
+    let Some((pool, percent)) =
+        pool.filter(|(pool, _)| subnets().all(|subnet| pool.range().contains(subnet.addr)))
+    else {
         let what = format!(
             "this host's default subnet {} is in the half of the range that named networks use",
             ipam.default_subnet
@@ -85,16 +86,10 @@ fn pool(report: &Report) -> Option<Finding> {
             finding.run("give all hosts the same ipalloc-default-subnet: see docs/reference/networks.md"),
         );
     };
-    let count = report.networks.len();
-    let used: u64 = subnets().map(|subnet| subnet.size()).sum();
-    let percent = (used * 100 / pool.size()).max((count * 100 / MAX_NETWORKS) as u64);
     if percent < NEARLY_FULL {
         return None;
     }
-    let what = format!(
-        "the pool of named networks, {pool}, is {} % full",
-        percent.min(100)
-    );
+    let what = format!("the pool of named networks, {pool}, is {percent} % full");
     let finding =
         Finding::warning(Code::PoolNearlyFull, what).why("when it is full, no network can be created");
     Some(finding.run("remove unused networks: see 'weave network ls' and 'weave network rm'"))

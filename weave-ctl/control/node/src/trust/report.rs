@@ -9,7 +9,6 @@ use weave_types::name::PeerName;
 
 use super::commands::{Surroundings, report_name};
 use super::{Trust, grants};
-use crate::Detail;
 
 const CLONE: &str = "this host is a clone: another one has its key, and was there first. Run 'weave reset', and 'weave join' with a new token";
 
@@ -23,12 +22,7 @@ impl Trust {
         }
     }
 
-    pub(crate) fn report(
-        &self,
-        around: &Surroundings<'_>,
-        detail: Detail,
-        lease_left: Duration,
-    ) -> Option<Cluster> {
+    pub(crate) fn report(&self, around: &Surroundings<'_>, lease_left: Duration) -> Option<Cluster> {
         let ours = self.credentials()?;
         let mesh = around.mesh;
         let roster = &ours.roster;
@@ -85,7 +79,7 @@ impl Trust {
                 hosts::Role::NotEnrolled,
             )
         });
-        let mut hosts = Vec::from_iter(admitted.chain(others).take_while(|_| detail == Detail::All));
+        let mut hosts = Vec::from_iter(admitted.chain(others));
         hosts.sort_by(|a, b| a.nick_name.cmp(&b.nick_name));
 
         let mut warnings = Vec::from_iter(roster.spared().map(|host| {

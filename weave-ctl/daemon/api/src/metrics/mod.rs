@@ -1,5 +1,6 @@
 //! Metrics in the text format of Prometheus (control.md 3.5), both Weave Net's and additional ones.
 
+mod membership;
 mod page;
 mod policy;
 mod process;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use page::Page;
 use weave_api_types::network::count_by_state;
 use weave_api_types::{FastDatapath, Gossip, Ipam, Report, State};
+use weave_types::path_table::PathHealth;
 
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
@@ -59,6 +61,13 @@ pub(crate) fn render(report: &Report) -> String {
         let help = "Number of named networks in the cluster.";
         let counts = count_by_state(&report.networks).map(|(count, state)| (state, count as u64));
         page.labelled(("weave_networks", help, GAUGE), "state", counts);
+    }
+    if let Some((_, percent)) = report.network_pool() {
+        let help = "Share of the pool of named networks that is in use.";
+        page.gauge("weave_network_pool_used_ratio", help, f64::from(percent) / 100.0);
+    }
+    if let Some(cluster) = &report.cluster {
+        membership::membership(&mut page, cluster);
     }
     if !report.services.is_empty() {
         let help = "Errors of a service of 'weave service', and addresses of its targets that are down.";
@@ -174,7 +183,14 @@ fn paths(page: &mut Page, report: &Report) {
     let mut counts: BTreeMap<_, u64> = BTreeMap::new();
     let mut round_trips = Vec::new();
     let mut losses = Vec::new();
-    for table in &report.router.paths {
+    let mut working = Vec::new();
+    for table in report.router.paths.iter().filter(|table| !table.paths.is_empty()) {
+        let mut labels = vec![("nickname", table.name.as_str()), ("peer", table.peer.as_str())];
+        let usable = table
+            .paths
+            .iter()
+            .filter(|path| path.health == PathHealth::Working);
+        working.push((labels.clone(), usable.count()));
         for path in &table.paths {
             let labels = vec![
                 ("health", path.health.as_str()),
@@ -185,11 +201,7 @@ fn paths(page: &mut Page, report: &Report) {
         let Some(path) = table.paths.iter().find(|path| path.selected) else {
             continue;
         };
-        let labels = vec![
-            ("nickname", table.name.as_str()),
-            ("peer", table.peer.as_str()),
-            ("transport", path.transport.as_str()),
-        ];
+        labels.push(("transport", path.transport.as_str()));
         if let Some(micros) = path.round_trip_micros {
             round_trips.push((labels.clone(), Duration::from_micros(micros).as_secs_f64()));
         }
@@ -198,6 +210,10 @@ fn paths(page: &mut Page, report: &Report) {
     page.samples(
         ("weave_known_paths", "Number of paths to all peers.", GAUGE),
         counts,
+    );
+    page.samples(
+        ("weave_working_paths", "Number of working paths to a peer.", GAUGE),
+        working,
     );
     let help = "Shortest recent round-trip time of probes on the selected path to a peer.";
     page.samples(("weave_path_round_trip_seconds", help, GAUGE), round_trips);
