@@ -9,6 +9,7 @@ mod api;
 mod attach;
 mod bandwidth;
 mod boot;
+mod bugreport;
 mod chaos;
 mod cluster;
 mod cni;

@@ -7,6 +7,7 @@ extern crate weave_client;
 mod allocator;
 mod attach;
 mod bridges;
+mod bugreport;
 mod cni;
 mod compose;
 mod dns_add;
@@ -84,6 +85,7 @@ enum Command {
     AttachBridge(bridges::AttachBridgeArgs),
     BridgeIp(bridges::BridgeIpArgs),
     BridgeType(bridges::BridgeTypeArgs),
+    Bugreport(bugreport::BugreportArgs),
     Cni(cni::CniArgs),
     Completion(generated::CompletionArgs),
     Compose(compose::ComposeArgs),
@@ -370,6 +372,7 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Top(args) => block_on(inspect::top(args, env)),
         Command::Map(args) => block_on(inspect::map(args, env)),
         Command::Doctor(options) => block_on(doctor::doctor(&options, env)),
+        Command::Bugreport(args) => block_on(bugreport::bugreport(args, env)),
     }
 }
 

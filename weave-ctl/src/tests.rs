@@ -480,7 +480,7 @@ fn every_reading_command_takes_json() {
          policy/delete prime recover reset restart revoke rmpeer run scope service/bind service/export service/import \
          service/remove service/route setup stop",
     );
-    let generators = words("completion man options/template");
+    let generators = words("bugreport completion man options/template");
     for (name, command) in runnable("", &Command::command()) {
         let has_json = command.get_arguments().any(|arg| arg.get_long() == Some("json"));
         assert!(

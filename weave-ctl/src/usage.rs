@@ -34,9 +34,31 @@ const WEAVE_NET: [&str; 12] = [
 ];
 /// Commands that Weave Net doesn't have.
 pub const OWN: &[&str] = &[
-    "compose", "doctor", "flows", "grant", "hosts", "init", "invite", "join", "lock", "logs", "ls", "map",
-    "move", "network", "options", "password", "ping", "policy", "recover", "restart", "revoke", "scope",
-    "service", "top",
+    "bugreport",
+    "compose",
+    "doctor",
+    "flows",
+    "grant",
+    "hosts",
+    "init",
+    "invite",
+    "join",
+    "lock",
+    "logs",
+    "ls",
+    "map",
+    "move",
+    "network",
+    "options",
+    "password",
+    "ping",
+    "policy",
+    "recover",
+    "restart",
+    "revoke",
+    "scope",
+    "service",
+    "top",
 ];
 /// Maximum length of a line, in characters.
 const WIDTH: usize = 80;

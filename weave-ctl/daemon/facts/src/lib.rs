@@ -1,8 +1,10 @@
 //! The I/O of `weave doctor`: collects the facts about this host that `weave-doctor` judges, and applies its repairs.
+//! Also collects the archive of `weave bugreport`.
 
 #[macro_use]
 extern crate weave_client;
 
+pub mod bugreport;
 pub mod build;
 mod collect;
 mod dns_conflicts;

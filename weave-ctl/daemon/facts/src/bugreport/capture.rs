@@ -1,0 +1,90 @@
+//! Runs a command within limits of time and output.
+
+use std::process::Stdio;
+use std::time::Duration;
+use std::{fmt, io};
+
+use tokio::io::AsyncReadExt as _;
+use tokio::net::unix::pipe::Receiver;
+use tokio::process::Command;
+
+/// Maximum output of a command, in bytes.
+const MAX_OUTPUT: usize = 4 << 20;
+
+/// How a command has ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Ending {
+    Complete,
+    /// With this exit status.
+    Failed(i32),
+    NotInstalled,
+    TimedOut,
+    TooLong,
+    Error(String),
+}
+
+impl fmt::Display for Ending {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Complete => f.write_str("complete"),
+            Self::Failed(status) => write!(f, "the command failed with status {status}"),
+            Self::NotInstalled => f.write_str("the program is not installed"),
+            Self::TimedOut => f.write_str("timed out"),
+            Self::TooLong => write!(f, "cut off at {} MiB", MAX_OUTPUT >> 20),
+            Self::Error(error) => f.write_str(error),
+        }
+    }
+}
+
+/// Returns what a command has printed on both outputs, even if it had to be killed.
+pub(super) async fn capture(command: Command, limit: Duration) -> (String, Ending) {
+    let mut output = Vec::new();
+    let ending = match tokio::time::timeout(limit, run(command, &mut output)).await {
+        Ok(Ok(ending)) => ending,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ending::NotInstalled,
+        Ok(Err(error)) => Ending::Error(error.to_string()),
+        Err(_) => Ending::TimedOut,
+    };
+    if !matches!(ending, Ending::Complete | Ending::Failed(_)) {
+        // Half a secret would not be recognised.
+        let last_newline = output.iter().rposition(|byte| *byte == b'\n');
+        output.truncate(last_newline.map_or(0, |position| position + 1));
+    }
+    (String::from_utf8_lossy(&output).into_owned(), ending)
+}
+
+async fn run(mut command: Command, output: &mut Vec<u8>) -> io::Result<Ending> {
+    let (reader, writer) = io::pipe()?;
+    command
+        .stdin(Stdio::null())
+        .stdout(writer.try_clone()?)
+        .stderr(writer);
+    let mut child = command.kill_on_drop(true).spawn()?;
+    // It holds the pipe open.
+    drop(command);
+    let mut reader = Receiver::from_owned_fd(reader.into())?.take(MAX_OUTPUT as u64);
+    while reader.read_buf(output).await? > 0 {}
+    if output.len() == MAX_OUTPUT {
+        return Ok(Ending::TooLong);
+    }
+    let status = child.wait().await?;
+    Ok(match status.code() {
+        Some(0) => Ending::Complete,
+        Some(code) => Ending::Failed(code),
+        None => Ending::Error(status.to_string()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn endless_output_is_cut_off_after_a_whole_line() {
+        let mut command = Command::new("yes");
+        command.arg("line");
+        let (output, ending) = capture(command, Duration::from_secs(120)).await;
+        assert_eq!(ending, Ending::TooLong);
+        assert!(output.len() <= MAX_OUTPUT && output.ends_with("line\n"));
+    }
+}

@@ -1,0 +1,96 @@
+//! Removes secrets that a user has put in the wrong place, such as a token given as a peer, and that messages then quote.
+
+use std::cmp::Reverse;
+use std::fs;
+
+use regex::Regex;
+use weave_client::Env;
+use weave_types::file_names::{PASSWORD, PREVIOUS_PASSWORD};
+
+const REDACTED: &str = "[redacted]";
+/// A shorter password may be part of ordinary text, where the gaps would give it away.
+const MIN_PASSWORD_LENGTH: usize = 10;
+
+/// Forms of secrets. The first group, and the second if there is one, are the text around the secret.
+const PATTERNS: [&str; 7] = [
+    r"((?i-u:WEAVE[0-9]+-|WEAVE-RECOVERY-))[A-Za-z0-9_-]{32,}",
+    r#"(://)[^ \n"]+(@)"#,
+    r"((?i-u:(?:password|secret|token)=|bearer )).+",
+    // systemd quotes the lines of /etc/default/weave that it cannot use.
+    r"(environment assignment).+",
+    // JSON Web Tokens, as Kubernetes has them.
+    r"()eyJ[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+",
+    r"(-----BEGIN [A-Z ]*PRIVATE KEY-----)[^-]+",
+    // Keys of IPsec, should a version of `ip` ignore `nokeys`.
+    r"(0x)[0-9a-f]{32,}",
+];
+
+/// Returns the passwords of this host.
+pub(super) fn passwords(env: &Env) -> Vec<String> {
+    let directories = [&env.paths.data_dir, &env.paths.run_dir];
+    let files = directories.map(|directory| [PASSWORD, PREVIOUS_PASSWORD].map(|name| directory.join(name)));
+    let saved = files.into_iter().flatten().filter_map(|file| fs::read(file).ok());
+    let all = saved.chain([env.password.as_bytes().to_vec()]);
+    all.map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned())
+        .collect()
+}
+
+/// Filter for all text in the archive.
+pub(super) struct Redactor {
+    passwords: Vec<String>,
+    patterns: Vec<Regex>,
+}
+
+impl Redactor {
+    pub(super) fn new(mut passwords: Vec<String>) -> Result<Self, regex::Error> {
+        passwords.retain(|password| password.len() >= MIN_PASSWORD_LENGTH);
+        let escaped = passwords
+            .iter()
+            .map(|password| password.replace('\\', r"\\").replace('"', "\\\""));
+        passwords.extend(Vec::from_iter(escaped));
+        // One password may contain another.
+        passwords.sort_by_key(|password| Reverse(password.len()));
+        let patterns = PATTERNS.into_iter().map(Regex::new).collect::<Result<_, _>>()?;
+        Ok(Self { passwords, patterns })
+    }
+
+    pub(super) fn redact(&self, text: &str) -> String {
+        let mut text = text.to_owned();
+        for password in &self.passwords {
+            text = text.replace(password, REDACTED);
+        }
+        for pattern in &self.patterns {
+            text = pattern.replace_all(&text, format!("$1{REDACTED}$2")).into_owned();
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_go_and_the_text_around_them_stays() -> Result<(), regex::Error> {
+        let passwords = ["weave", "long enough", "long enough\"2"];
+        let redactor = Redactor::new(passwords.map(str::to_owned).into())?;
+        let key = "0a".repeat(20);
+        for (text, secret) in [
+            ("weave: peer # is unknown", "long enough\\\"2"),
+            ("peer weave1-#:6783", &key),
+            ("WEAVE-RECOVERY-#", &key),
+            ("tcp://#@proxy:3128/ failed", "me:p@ss/word"),
+            ("WEAVE_PASSWORD=#\nnext", "\"a b\""),
+            ("Authorization: Bearer #", "abc"),
+            ("got #, refused", "eyJh.eyJp.c2ln"),
+            ("-----BEGIN EC PRIVATE KEY-----#-----END", "\nMHc+\nAQ==\n"),
+            ("spi 0x00000100 aead rfc4106(gcm(aes)) 0x# 128", &key),
+        ] {
+            assert_eq!(
+                redactor.redact(&text.replace('#', secret)),
+                text.replace('#', REDACTED)
+            );
+        }
+        Ok(())
+    }
+}
