@@ -6,6 +6,7 @@ extern crate weave_client;
 
 mod allocator;
 mod attach;
+mod backup;
 mod bridges;
 mod bugreport;
 mod cni;
@@ -83,6 +84,7 @@ static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
 enum Command {
     Attach(attach::AttachArgs),
     AttachBridge(bridges::AttachBridgeArgs),
+    Backup(backup::BackupArgs),
     BridgeIp(bridges::BridgeIpArgs),
     BridgeType(bridges::BridgeTypeArgs),
     Bugreport(bugreport::BugreportArgs),
@@ -127,6 +129,7 @@ enum Command {
     Report(query::ReportArgs),
     Reset(reset::ResetArgs),
     Restart(launch::RestartArgs),
+    Restore(backup::RestoreArgs),
     Revoke(hosts::RevokeArgs),
     Rmpeer(targets::RmpeerArgs),
     Run(run::RunArgs),
@@ -336,6 +339,8 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Logs(args) => logs::logs(&args, env),
         Command::Options(args) => options::options(args, env),
         Command::Restart(args) => launch::restart(&args, env),
+        Command::Backup(args) => backup::backup(&args, env),
+        Command::Restore(args) => backup::restore(&args, env),
         Command::Stop(args) => block_on(stop::stop(&args, env)),
         Command::Reset(options) => block_on(reset::reset(&options, env)),
         Command::Status(options) => block_on(query::status(&options, env)),

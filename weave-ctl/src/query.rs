@@ -77,7 +77,7 @@ pub(crate) struct ReportArgs {
 pub(crate) struct VersionArgs {
     #[command(flatten)]
     pub format: Format,
-    /// Also show how this program was built
+    /// Also show how this program was built, and its protocol, data and API versions
     #[arg(short, long, conflicts_with = "json")]
     verbose: bool,
 }
@@ -187,9 +187,10 @@ pub(super) fn version(args: &VersionArgs, env: &Env) -> Outcome {
         rendered_report(Some("{{.Version}}"), &env.client()),
     ));
     if args.format.json {
+        let weave_facts::build::Formats { protocol, data, api } = weave_facts::build::formats();
         out(&format!(
             "{:#}\n",
-            serde_json::json!({"command": ours, "daemon": response.ok()})
+            serde_json::json!({"command": ours, "daemon": response.ok(), "protocol": protocol, "data": data, "api": api})
         ));
         return Ok(());
     }

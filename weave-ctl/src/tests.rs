@@ -478,7 +478,7 @@ fn every_reading_command_takes_json() {
         "attach attach-bridge cni/install cni/uninstall compose/setup connect detach dns-add dns-remove expose forget grant hide init \
          join kube launch lock move network/rm options/set options/unset password/change password/finish policy/apply \
          policy/delete prime recover reset restart revoke rmpeer run scope service/bind service/export service/import \
-         service/remove service/route setup stop",
+         service/remove service/route setup stop backup restore",
     );
     let generators = words("bugreport completion man options/template");
     for (name, command) in runnable("", &Command::command()) {

@@ -34,6 +34,7 @@ const WEAVE_NET: [&str; 12] = [
 ];
 /// Commands that Weave Net doesn't have.
 pub const OWN: &[&str] = &[
+    "backup",
     "bugreport",
     "compose",
     "doctor",
@@ -55,6 +56,7 @@ pub const OWN: &[&str] = &[
     "policy",
     "recover",
     "restart",
+    "restore",
     "revoke",
     "scope",
     "service",

@@ -3,6 +3,7 @@
 mod containers;
 mod data_path;
 mod disk;
+mod replay;
 mod requests;
 
 use std::net::Ipv4Addr;
@@ -35,7 +36,7 @@ pub(crate) use containers::{Containers, document};
 pub(crate) use data_path::DataPath;
 pub use data_path::{Echo, Path};
 use disk::Disk;
-pub use disk::DiskHealth;
+pub use disk::{Backup, DiskHealth};
 
 use super::hostile::Tap;
 use super::link::end_of;
@@ -89,6 +90,8 @@ pub struct Daemon {
     pub allowed: Option<Arc<AllowedAddresses>>,
     /// `None` on an honest host.
     pub(crate) tap: Option<Tap>,
+    /// Encoded features of this host, and then each message that it sends; `None` unless a test records them.
+    pub transcript: Option<Vec<Vec<u8>>>,
 }
 
 /// State that ends with a process.
@@ -278,6 +281,7 @@ impl World<Daemon> {
                 containers: Containers::default(),
                 allowed: None,
                 tap: None,
+                transcript: None,
             });
         }
         world
@@ -508,6 +512,9 @@ impl World<Daemon> {
                     if message.is_some_and(|message| self.withholds(node, conn, &message)) {
                         // The receiver ignores an empty message.
                         body.clear();
+                    }
+                    if let Some(transcript) = &mut self.nodes[node].transcript {
+                        transcript.push(body.clone());
                     }
                     self.write(conn, body);
                 }

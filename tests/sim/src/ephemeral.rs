@@ -62,11 +62,8 @@ impl World<Daemon> {
     }
 
     /// Launches the permanent hosts of a cluster with host keys, each with a container. The first is the admin.
-    pub(crate) fn with_members(
-        seed: u64,
-        (permanent, ephemeral): (usize, usize),
-        full_mesh_limit: usize,
-    ) -> Self {
+    #[must_use]
+    pub fn with_members(seed: u64, (permanent, ephemeral): (usize, usize), full_mesh_limit: usize) -> Self {
         let settings = Settings {
             seed,
             peers: permanent + ephemeral,

@@ -29,6 +29,8 @@ pub enum ClientRequest {
     Depart,
     /// Give up the lease of an ephemeral host.
     Leave,
+    /// End the hold on a restored host. It may be refused.
+    ConfirmRestore { force: bool },
     /// Take over the address space of this peer.
     Remove(usize),
     /// Dial these peers.

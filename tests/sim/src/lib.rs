@@ -54,7 +54,7 @@ mod world;
 use std::net::SocketAddr;
 
 pub use bare::{Application, BareMesh, MeshWorld};
-pub use daemon::{Daemon, DiskHealth, Echo, Launch, Path, Stall};
+pub use daemon::{Backup, Daemon, DiskHealth, Echo, Launch, Path, Stall};
 pub use ledger::{ClientRequest, Ledger};
 pub use link::Faults;
 pub use nat::{Nat, Router};

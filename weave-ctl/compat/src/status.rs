@@ -350,6 +350,9 @@ fn version_check(check: &VersionCheck) -> String {
 
 /// Returns the status of address allocation (control.md 1.16).
 pub(super) fn ipam_status(ipam: &Ipam) -> String {
+    if ipam.is_on_hold {
+        return "on hold after a restore - see 'weave doctor'".to_owned();
+    }
     if !ipam.entries.is_empty() {
         return if ipam.entries.iter().all(|e| !e.is_known_peer) {
             "all IP ranges owned by unreachable peers - use 'rmpeer' if they are dead"

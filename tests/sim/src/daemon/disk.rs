@@ -8,7 +8,7 @@ use serde_json::Value;
 use weave_ipam::persist::Persisted;
 use weave_ipam::ring::Entry;
 use weave_membership::roster::Credentials;
-use weave_node::{Input, PeerIdentity, Save, SaveFailure, Saved};
+use weave_node::{Input, PeerIdentity, RestoreHold, Save, SaveFailure, Saved};
 
 use super::{Daemon, Event};
 use crate::{World, name, node_of};
@@ -56,6 +56,9 @@ impl Content {
         }
     }
 }
+
+/// Copy of a disk.
+pub struct Backup(Content);
 
 /// Disk of a host, with the daemon's store on it.
 #[derive(Default)]
@@ -113,6 +116,22 @@ impl World<Daemon> {
     /// Replaces the allocator's state on the disk of a host that is down by an older copy.
     pub fn restore_addresses(&mut self, node: usize, backup: Option<Persisted>) {
         self.nodes[node].disk.content.addresses = backup;
+        self.record_addresses(node);
+    }
+
+    /// Copies a host's disk, like `weave backup`.
+    #[must_use]
+    pub fn back_up(&self, node: usize) -> Backup {
+        Backup(self.nodes[node].disk.content.clone())
+    }
+
+    /// Replaces the disk of a host that is down, like `weave restore`. Its containers stay attached.
+    pub fn restore(&mut self, node: usize, Backup(mut content): Backup) {
+        let hosts = (0..self.nodes.len()).map(name).collect();
+        content
+            .values
+            .insert(RestoreHold::KEY.to_owned(), RestoreHold::value(hosts));
+        self.nodes[node].disk.content = content;
         self.record_addresses(node);
     }
 

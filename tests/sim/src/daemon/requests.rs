@@ -65,6 +65,7 @@ impl World<Daemon> {
             ClientRequest::Release(owner) => Request::Release { owner, addr: None },
             ClientRequest::Depart => Request::Depart,
             ClientRequest::Leave => Request::Leave,
+            ClientRequest::ConfirmRestore { force } => Request::ConfirmRestore { force },
             ClientRequest::Remove(peer) => Request::RemovePeer {
                 peer: name(peer).to_string(),
                 force: false,
@@ -171,7 +172,10 @@ impl World<Daemon> {
                 | ClientRequest::Connect(_),
                 Ok(_),
             ) => {}
-            (ClientRequest::Trust(_), Ok(_) | Err(RequestError::BadRequest(_))) => {}
+            (
+                ClientRequest::Trust(_) | ClientRequest::ConfirmRestore { .. },
+                Ok(_) | Err(RequestError::BadRequest(_)),
+            ) => {}
             (ClientRequest::Confirmations(_), Ok(Reply::Unconfirmed(hosts))) => {
                 self.ledger.unconfirmed = hosts
             }

@@ -115,6 +115,8 @@ pub(super) struct Lifecycle {
     pub(super) knows_attached: bool,
     /// Whether this host, if it is ephemeral, may use its addresses.
     pub(super) has_lease: bool,
+    /// Whether the saved state comes from a backup, and other hosts have yet to correct it.
+    pub(super) is_on_hold: bool,
 }
 
 impl Allocator {
@@ -122,6 +124,27 @@ impl Allocator {
     /// else a new one.
     #[must_use]
     pub fn new(config: Config, persisted: Option<Persisted>) -> Self {
+        Self::with_lifecycle(config, persisted, Lifecycle::default())
+    }
+
+    /// Like [`Self::new`], for state from a backup. Until [`Self::end_hold`], the allocator only learns from other peers.
+    #[must_use]
+    pub fn on_hold(config: Config, persisted: Option<Persisted>) -> Self {
+        let lifecycle = Lifecycle {
+            is_on_hold: true,
+            ..Lifecycle::default()
+        };
+        Self::with_lifecycle(config, persisted, lifecycle)
+    }
+
+    /// Lets an allocator from [`Self::on_hold`] use its ranges.
+    pub fn end_hold(&mut self, out: &mut dyn ChannelContext) {
+        self.lifecycle.is_on_hold = false;
+        self.retry_pending(out);
+        self.finish();
+    }
+
+    pub(super) fn with_lifecycle(config: Config, persisted: Option<Persisted>, lifecycle: Lifecycle) -> Self {
         let name = config.name;
         let mut allocator = Self {
             ring: Ring::new(config.allocation_range.range(), name),
@@ -133,7 +156,7 @@ impl Allocator {
             pending: Pending::default(),
             outbox: Outbox::default(),
             rng: SmallRng::seed_from_u64(config.seed),
-            lifecycle: Lifecycle::default(),
+            lifecycle,
             gossip: Gossip::default(),
             orphans: Orphans::default(),
             conflicts: Conflicts::default(),
@@ -240,7 +263,8 @@ impl Allocator {
 
     /// Writes the numbers of free addresses into this peer's ring entries, unless changes cannot be saved.
     pub(super) fn report_free(&mut self) {
-        if self.lifecycle.read_only {
+        // On hold, a new version of an entry could outrank the forgotten one that has given the range away.
+        if self.lifecycle.read_only || self.lifecycle.is_on_hold {
             return;
         }
         if !self.has_host_keys() {

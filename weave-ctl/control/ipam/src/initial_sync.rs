@@ -46,6 +46,9 @@ impl InitialSync {
 impl Allocator {
     /// Returns whether addresses can be allocated. Once true, the result stays true.
     pub(super) fn is_synchronised(&mut self, out: &dyn ChannelContext) -> bool {
+        if self.lifecycle.is_on_hold {
+            return false;
+        }
         if self.gossip.initial_sync.done {
             return true;
         }

@@ -47,7 +47,7 @@ impl Allocator {
 
     /// Returns whether allocation is paused, because this host's space may be taken over.
     pub(super) fn is_paused(&self) -> bool {
-        !self.lifecycle.has_lease && self.is_ephemeral()
+        self.lifecycle.is_on_hold || !self.lifecycle.has_lease && self.is_ephemeral()
     }
 
     /// Returns a hash of the addresses that the ring assigns to a peer.

@@ -87,7 +87,7 @@ impl Allocator {
         self.orphans().into_iter().filter_map(refused).collect()
     }
 
-    /// Returns whether this host is ephemeral, and keeps the user of one of its addresses disconnected.
+    /// Returns whether this host is ephemeral or on hold, and keeps the user of one of its addresses disconnected.
     pub(super) fn is_disconnected(&self, addr: Address) -> bool {
         self.is_paused() || self.is_ephemeral() && self.is_orphan(addr)
     }

@@ -94,7 +94,8 @@ impl Allocator {
     fn merge_policy(&self, out: &dyn ChannelContext) -> MergePolicy<'_> {
         let owner_returned = self.ownership.unreachable.iter().any(|peer| out.is_known(*peer));
         let takeover_possible = Some(out.now()) < self.ownership.takeover_possible_until;
-        if self.ownership.loaded || owner_returned || takeover_possible || self.lifecycle.departed {
+        let may_be_outdated = self.ownership.loaded || self.lifecycle.is_on_hold;
+        if may_be_outdated || owner_returned || takeover_possible || self.lifecycle.departed {
             MergePolicy::AcceptNewOwner
         } else {
             MergePolicy::KeepOwned(&self.ownership.recent)

@@ -18,6 +18,11 @@ impl Allocator {
     pub fn undo(&mut self, saved: Option<Persisted>) {
         info!("changes cannot be saved: restoring the last saved state");
         self.cancel_removals(|_| true);
+        let is_on_hold = self.lifecycle.is_on_hold;
+        let at_start = Lifecycle {
+            is_on_hold,
+            ..Lifecycle::default()
+        };
         let mut undone = Self {
             containers: take(&mut self.containers),
             peers: take(&mut self.peers),
@@ -30,9 +35,10 @@ impl Allocator {
                 had_ring: self.lifecycle.had_ring,
                 knows_attached: self.lifecycle.knows_attached,
                 has_lease: self.lifecycle.has_lease,
+                is_on_hold,
                 ..Lifecycle::default()
             },
-            ..Self::new(self.config.clone(), saved)
+            ..Self::with_lifecycle(self.config.clone(), saved, at_start)
         };
         if let Some(members) = self.delegations.members() {
             undone.bootstrap.paxos = None;

@@ -92,6 +92,7 @@ impl Allocator {
             unconfirmed_heir: self.lifecycle.heir.map(|heir| self.full_name(heir)),
             can_create_ring: self.can_create_ring(out),
             withheld: self.is_paused(),
+            is_on_hold: self.lifecycle.is_on_hold,
             conflicts: self.report_conflicts(out.now()),
             lost: self.report_lost(out.now()),
             clock_skew: clock_skew.collect(),

@@ -43,7 +43,7 @@ pub enum DialPermission {
 /// Peer with its last known addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownPeer {
-    pub(crate) name: PeerName,
+    pub name: PeerName,
     pub nickname: String,
     /// Listening addresses, the latest first.
     pub addresses: Vec<SocketAddr>,

@@ -33,6 +33,7 @@ pub use events::{
     AddressUse, ConnectionCommand, ContainerLife, Handshake, HandshakeConfig, Input, Output, Time,
 };
 pub use identity::PeerIdentity;
+pub use node::restore::RestoreHold;
 pub use node::{AddressConfig, Config, Node};
 pub use report::{Detail, NodeReport, ReportedPath};
 pub use request::{Reply, Request, RequestError, RequestId, Targets};

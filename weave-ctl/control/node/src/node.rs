@@ -19,6 +19,7 @@ mod leases;
 mod members;
 mod networks;
 mod requests;
+pub(crate) mod restore;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -46,6 +47,7 @@ use weave_types::ipv6_range::Ipv6Range;
 use weave_types::next_multiple;
 
 pub(crate) use self::members::Waiting;
+use self::restore::RestoreHold;
 use crate::addresses::Addresses;
 use crate::links::Links;
 use crate::multicast::Multicast;
@@ -151,6 +153,8 @@ pub struct Node {
     /// Whether the ring, the roster or the named networks have changed since then.
     is_allowed_stale: bool,
     leases: leases::Leases,
+    /// `None` unless this host was restored from a backup, and has not caught up.
+    hold: Option<RestoreHold>,
     saving: Saving,
     /// Output that waits for changes of the allocator which are not being saved yet.
     held: Held,
@@ -195,6 +199,7 @@ impl Node {
         if config.paths.is_encrypted {
             mesh.restore_udp_addresses(saved.prefixed(UDP_ADDRESSES_KEY)?.remove("").unwrap_or_default());
         }
+        let hold: Option<RestoreHold> = saved.prefixed(RestoreHold::KEY)?.remove("");
         let mut saving = Saving::default();
         let has_old_name = |earlier: &mut Persisted| identity.renamed.is_some() && earlier.peer != name;
         if let Some(earlier) = saved.addresses.take_if(has_old_name) {
@@ -216,7 +221,10 @@ impl Node {
                 },
                 seed: rng.random(),
             };
-            let mut allocator = Allocator::new(settings, saved.addresses.clone());
+            let mut allocator = match hold {
+                Some(_) => Allocator::on_hold(settings, saved.addresses.clone()),
+                None => Allocator::new(settings, saved.addresses.clone()),
+            };
             if identity.had_ring {
                 allocator.set_had_ring();
             }
@@ -241,9 +249,11 @@ impl Node {
             multicast: Multicast::new(name, uid),
             unicast: UnicastChannel::new(unicast::MAX_MESSAGE, Notices::Dropped),
             indirect: UnicastChannel::new(indirect::MAX_MESSAGE, Notices::Relayed),
+            restores: UnicastChannel::new(restore::MAX_MESSAGE, Notices::Dropped),
             trust: Trust::new(Applicant { name, nickname }, std::mem::take(&mut config.host_key)),
         };
         let mut gossip = Gossip::new(mesh, parts);
+        gossip.parts.trust.is_on_hold = hold.is_some();
         let names = saved.prefixed(names::PREFIX)?;
         gossip.names(time, |table, out| table.restore(out, names));
         let targets = TargetChange::Connect(std::mem::take(&mut config.targets));
@@ -274,6 +284,7 @@ impl Node {
             allowed: None,
             is_allowed_stale: true,
             leases: leases::Leases::new(uid),
+            hold,
             saving,
             held: Held::default(),
             given_peers: Vec::new(),
@@ -345,6 +356,7 @@ impl Node {
                 .as_ref()
                 .and_then(|names| names.remote.next_deadline()),
             self.networks_deadline(),
+            self.hold.as_ref().map(|hold| hold.ask_at),
             self.paths.next_deadline(),
             self.saving.next_deadline(),
         ];
@@ -422,6 +434,7 @@ impl Node {
     /// first, then the DNS zone and network policy, then saves, and what may leave before them.
     pub fn flush(&mut self, time: Time) {
         if !matches!(self.stage, Stage::Stopped) {
+            self.serve_restores(time);
             self.serve_leases(time);
             self.withhold_names(time);
             self.finish_start(time);

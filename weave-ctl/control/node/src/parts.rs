@@ -21,7 +21,7 @@ use crate::Time;
 use crate::addresses::Addresses;
 use crate::multicast::{self, Multicast};
 use crate::names::NameTable;
-use crate::node::indirect;
+use crate::node::{indirect, restore};
 use crate::policy::{Context, Policy};
 use crate::trust::{self, Surroundings, Trust};
 use crate::unicast::{self, UnicastChannel};
@@ -41,6 +41,8 @@ pub(crate) struct Parts {
     pub(crate) unicast: UnicastChannel,
     /// Messages of indirect peers.
     pub(crate) indirect: UnicastChannel,
+    /// Questions of restored hosts, and their answers.
+    pub(crate) restores: UnicastChannel,
     pub(crate) trust: Trust,
 }
 
@@ -52,7 +54,7 @@ impl Channels for Parts {
         names.extend(self.networks.is_some().then_some(weave_networks::CHANNEL));
         names.extend(self.names.is_some().then_some(names::CHANNEL));
         names.extend([policy::CHANNEL, multicast::CHANNEL]);
-        names.extend([unicast::CHANNEL, indirect::CHANNEL]);
+        names.extend([unicast::CHANNEL, indirect::CHANNEL, restore::CHANNEL]);
         names.extend(self.trust.is_enabled().then_some(trust::CHANNEL));
         let has_delegations = self.trust.is_enabled() && self.addresses.is_some();
         names.extend(has_delegations.then_some(delegations::CHANNEL));
@@ -72,6 +74,7 @@ impl Channels for Parts {
             (multicast::CHANNEL, ..) => Some(&mut self.multicast),
             (unicast::CHANNEL, ..) => Some(&mut self.unicast),
             (indirect::CHANNEL, ..) => Some(&mut self.indirect),
+            (restore::CHANNEL, ..) => Some(&mut self.restores),
             (trust::CHANNEL, ..) if self.trust.is_enabled() => Some(&mut self.trust),
             _ => None,
         }

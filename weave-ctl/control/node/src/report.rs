@@ -10,6 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use weave_api_types::network::{AffectedHost, NamedNetwork, NetworkState};
+use weave_api_types::v1::restore::RestoreProgress;
 use weave_api_types::{Attempt, Connection, FastDatapath, Process, Remote, Report, Router, State, Transport};
 use weave_ipam::allocator::CHANNEL;
 use weave_mesh::ConnId;
@@ -69,6 +70,7 @@ pub(crate) struct Sources<'a> {
     pub(crate) time: Time,
     /// Rest of the lease of an ephemeral host.
     pub(crate) lease_left: Duration,
+    pub(crate) restore: Option<RestoreProgress>,
     pub(crate) config: &'a Config,
     pub(crate) identity: &'a PeerIdentity,
     pub(crate) paths: &'a Paths,
@@ -136,6 +138,7 @@ impl Sources<'_> {
                 unsaved: self.unsaved.map(str::to_owned),
                 connection_limit: self.config.conn_limit as u64,
                 is_data_lost,
+                restore: self.restore.clone(),
                 problems: Vec::from_iter(
                     is_data_lost.then(|| weave_api_types::waiting::DATA_LOST.to_owned()),
                 ),

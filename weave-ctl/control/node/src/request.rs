@@ -79,6 +79,10 @@ pub enum Request {
     Depart,
     /// Gives up the lease of an ephemeral host, which must have stopped using its addresses. Its lessor then removes it.
     Leave,
+    /// Ends the hold on a restored host. `force`: although hosts have not answered.
+    ConfirmRestore {
+        force: bool,
+    },
     /// Takes over the address space of a peer that has left: [`Reply::Removed`].
     RemovePeer {
         peer: String,

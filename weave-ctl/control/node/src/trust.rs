@@ -18,8 +18,8 @@ mod report;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
-pub(crate) use commands::Surroundings;
 pub use commands::TrustRequest;
+pub(crate) use commands::{Surroundings, report_name};
 use weave_membership::lease;
 use weave_membership::members::Members;
 use weave_membership::roster::{
@@ -88,6 +88,8 @@ pub(crate) struct Trust {
     pub(crate) is_key_saved: bool,
     /// Whether an older process with this host's key is running.
     pub(crate) is_clone: bool,
+    /// Whether the roster comes from a backup, and may lack revocations.
+    pub(crate) is_on_hold: bool,
     /// Peers that ask to be enrolled with another key than the one to which their name is bound.
     mismatched: BTreeSet<PeerName>,
     /// Received messages about leases, with their signers.
@@ -112,6 +114,7 @@ impl Trust {
             is_on_disk: is_saved,
             is_key_saved: is_saved,
             is_clone: false,
+            is_on_hold: false,
             mismatched: BTreeSet::new(),
             lease_messages: Vec::new(),
             confirmations: confirmations::Confirmations::default(),
@@ -219,7 +222,9 @@ impl Trust {
 
     /// Returns the members after a change of the roster, and broadcasts the records that others lack.
     pub(crate) fn take_changed(&mut self, out: &mut dyn ChannelContext) -> Option<Arc<Members>> {
-        if let Some(ours) = self.credentials()
+        // A confirmed record would outlast a revocation of its signer that this host has forgotten.
+        if !self.is_on_hold
+            && let Some(ours) = self.credentials()
             && let Some(seen) = ours.roster.confirmation(ours.key.public())
         {
             self.sign(&seen);
@@ -229,6 +234,12 @@ impl Trust {
         self.is_changed = false;
         self.members = self.credentials().cloned().map(Members::new).map(Arc::new);
         self.members.clone()
+    }
+
+    /// Lets a restored host sign what it has held back.
+    pub(crate) fn end_hold(&mut self) {
+        self.is_on_hold = false;
+        self.is_changed |= self.credentials().is_some();
     }
 
     pub(crate) fn is_changed(&self) -> bool {
@@ -330,6 +341,7 @@ impl Trust {
         let label = format!("{}({})", host.name, host.nickname);
         match () {
             () if self.is_clone || !ours.roster.is_admin(ours.key.public()) => return Err(Refusal::NotAdmin),
+            () if self.is_on_hold => return Err(Refusal::NotSaved),
             // Every host joins with a new key.
             () if ours.roster.hosts().contains_key(&key) => return Err(Refusal::Unacceptable),
             () if ours.roster.names().contains(&host.name) => return Err(Refusal::NameTaken),
@@ -423,6 +435,7 @@ impl RecordSet for Trust {
         let is_open = |ours: &&Arc<Credentials>| !ours.is_locked() && ours.roster.is_admin(ours.key.public());
         if let Some(roster) = self.credentials().filter(is_open).map(|ours| &ours.roster)
             && let Ok(host) = serde_json::from_slice::<Applicant>(payload)
+            && !self.is_on_hold
             && (host.name == from && out.is_known(from))
             && let Some(key) = Purpose::Enrolment.signer(&String::from_utf8_lossy(payload))
             && !roster.hosts().contains_key(&key)

@@ -156,7 +156,14 @@ impl Client {
             200 => serde_json::from_str(&reply.body).map(Ok),
             _ => serde_json::from_str(&reply.body).map(Err),
         };
-        parsed.map_err(|error| failure!("invalid reply from the daemon: {error}"))
+        parsed.map_err(|error| {
+            // A later daemon may have further error codes.
+            let body: serde_json::Value = reply.body.parse().unwrap_or_default();
+            match body["message"].as_str() {
+                Some(message) => Failure::error(message),
+                None => failure!("invalid reply from the daemon: {error}. See 'weave version'."),
+            }
+        })
     }
 
     async fn request_route(&self, route: Route, body: Vec<u8>) -> Result<Reply, Failure> {

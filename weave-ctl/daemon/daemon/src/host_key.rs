@@ -29,7 +29,7 @@ pub fn load(directories: &[PathBuf]) -> anyhow::Result<Option<Credentials>> {
             // The parser's message could quote the key.
             serde_json::from_slice(&Zeroizing::new(bytes)).map_err(|_| io::Error::other("it is damaged"))
         });
-        read.with_context(|| format!("cannot read this host's key from {}; restore it, or run 'weave reset --force' and join again", file.display()))
+        read.with_context(|| format!("cannot read this host's key from {}; run 'weave restore FILE' with a backup, or run 'weave reset --force' and join again", file.display()))
     });
     copies.reduce(|first, next| first.or(next)).transpose()
 }
@@ -94,7 +94,7 @@ pub(crate) fn at_start(
         },
         None if had_key || options.host_key == Some(true) => {
             bail!(
-                "the key of this host is lost: restore {CREDENTIALS} in {}, or run 'weave reset --force' and join again",
+                "the key of this host is lost ({CREDENTIALS} in {}): run 'weave restore FILE' with a backup, or run 'weave reset --force' and join again",
                 options.paths.data_dir.display()
             )
         }

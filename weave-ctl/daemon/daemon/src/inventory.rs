@@ -23,7 +23,7 @@ const FILE: &str = "weave-inventory.json";
 /// Flag in the store with the version of the list.
 const VERSION: &str = "inventory";
 /// Beginning of the owners of names that belong to no container.
-const NO_CONTAINER: &str = "weave:";
+pub(crate) const NO_CONTAINER: &str = "weave:";
 /// Minimum time between two updates, each of which reads the whole store.
 const INTERVAL: Duration = Duration::from_secs(2);
 

@@ -20,6 +20,7 @@ mod option_warnings;
 pub mod options;
 mod peer_name;
 mod report;
+pub mod restore;
 pub mod saved_password;
 mod saver;
 pub mod standby;

@@ -1,12 +1,33 @@
 //! Facts about how this program was built.
 
+/// Versions of the formats that this program reads and writes (docs/reference/versions.md).
+pub struct Formats {
+    /// What hosts say to each other.
+    pub protocol: u32,
+    /// The data directory and backups.
+    pub data: u32,
+    /// The HTTP API.
+    pub api: u32,
+}
+
+/// Returns the versions of this program's formats.
+#[must_use]
+pub fn formats() -> Formats {
+    Formats {
+        protocol: weave_mesh::handshake::DIALECT.1.parse().unwrap_or_default(),
+        data: weave_daemon::store::VERSION,
+        api: weave_api_types::v1::VERSION,
+    }
+}
+
 /// Returns the lines of `version --verbose`.
 pub fn describe() -> String {
     let either = |condition, yes, no| if condition { yes } else { no };
     let compiler = weave_embedded::BPF_COMPILER.bytes();
     let is_static = cfg!(target_feature = "crt-static");
+    let Formats { protocol, data, api } = formats();
     format!(
-        "Build:        {}, {}, {}\nBPF compiler: {}\n",
+        "Build:        {}, {}, {}\nBPF compiler: {}\nFormats:      protocol {protocol}, data {data}, API {api}\n",
         either(cfg!(debug_assertions), "development", "release"),
         std::env::consts::ARCH,
         either(is_static, "static", "dynamically linked"),

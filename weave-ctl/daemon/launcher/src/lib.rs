@@ -6,6 +6,7 @@
 #[macro_use]
 extern crate weave_client;
 
+pub mod backup;
 pub mod cni;
 mod for_weave_net;
 pub mod kube;

@@ -61,6 +61,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     let limit = if running { STOP_TIMEOUT } else { Duration::ZERO };
     let report = tokio::time::timeout(limit, client.report()).await;
     let report = report.ok().and_then(Result::ok).unwrap_or_default();
+    let is_on_hold = report.restore().is_some();
     let cluster = report.cluster;
     // The addresses of a clone belong to its original.
     let is_shut_out = cluster.as_ref().is_some_and(|cluster| cluster.shut_out.is_some());
@@ -75,7 +76,11 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
             cluster.key
         ));
     }
-    if running
+    if is_on_hold && !is_shut_out {
+        note(
+            "WARNING: a restored host that is on hold hands no addresses over. If it will not return, run 'weave rmpeer' for it on another one",
+        );
+    } else if running
         && !is_shut_out
         && let Some(why) = hand_over(&env.client()).await
     {

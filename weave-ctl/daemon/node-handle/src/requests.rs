@@ -261,6 +261,14 @@ impl NodeHandle {
         self.ask_with_retry(|| Request::Depart).await
     }
 
+    /// Ends the hold on a restored host.
+    ///
+    /// # Errors
+    /// If hosts have not answered and `force` is not set, this host is shut out, or the disk fails.
+    pub async fn confirm_restore(&self, force: bool) -> Result<(), RequestError> {
+        self.ask(Request::ConfirmRestore { force }).await
+    }
+
     /// Gives up the lease of an ephemeral host, and waits until its lessor knows that, if it is reachable.
     ///
     /// # Errors

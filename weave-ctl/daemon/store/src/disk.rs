@@ -6,7 +6,7 @@ use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use redb::backends::InMemoryBackend;
 use redb::{Builder, Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableError};
@@ -22,6 +22,9 @@ pub(super) const TABLE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new(
 const KEY_ROOM: &str = "room";
 /// Size of the test value, in bytes. With a smaller one, the next change on an almost full disk might fail again.
 const ROOM: usize = 256 << 10;
+
+/// Time limit for finding a pause between the writes of another process.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Database file that is reopened after errors.
 #[derive(Debug)]
@@ -46,10 +49,10 @@ impl Disk {
         Ok((Self::with(path, Some(open)), content))
     }
 
-    /// Reads the content of a file that cannot be written.
+    /// Reads the content of a file that cannot be written, or that another process has open.
     pub(crate) fn read(path: &Path) -> Result<(Self, Content), StoreError> {
         let failed = |error: io::Error| from_io(path, &error);
-        let bytes = std::fs::read(path).map_err(failed)?;
+        let bytes = read_at_rest(path).map_err(failed)?;
         if bytes.is_empty() {
             return Err(failed(ErrorKind::UnexpectedEof.into()));
         }
@@ -61,7 +64,12 @@ impl Disk {
         let db = builder().create_with_backend(copy);
         let content = db.map_err(redb::Error::from).and_then(|db| content(&db));
         let content = content.map_err(|error| from_redb(path, error))?;
-        Ok((Self::with(path, None), content))
+        Ok((Self::closed(path), content))
+    }
+
+    /// Returns a file that is opened with the first write.
+    pub(crate) fn closed(path: &Path) -> Self {
+        Self::with(path, None)
     }
 
     fn with(path: &Path, open: Option<Open>) -> Self {
@@ -115,6 +123,21 @@ impl Disk {
         self.open = Some(reopened?);
         Ok(())
     }
+}
+
+/// Reads a file until two passes agree. The result is the file as it was between them, which is what a crash at that moment
+/// would have left, so redb recovers the last transaction from it.
+fn read_at_rest(path: &Path) -> io::Result<Vec<u8>> {
+    let started = Instant::now();
+    let mut previous = std::fs::read(path)?;
+    while started.elapsed() < READ_TIMEOUT {
+        let bytes = std::fs::read(path)?;
+        if bytes == previous {
+            return Ok(bytes);
+        }
+        previous = bytes;
+    }
+    Err(ErrorKind::ResourceBusy.into())
 }
 
 fn builder() -> Builder {
@@ -177,13 +200,15 @@ fn transact(db: &Database, writes: &[Write]) -> Result<(), redb::Error> {
     Ok(())
 }
 
-fn from_io(path: &Path, error: &io::Error) -> StoreError {
+pub(super) fn from_io(path: &Path, error: &io::Error) -> StoreError {
     let remedy = match error.kind() {
         ErrorKind::PermissionDenied => return StoreError::Permission(path.to_owned()),
         ErrorKind::InvalidData | ErrorKind::UnexpectedEof => {
             return StoreError::Corrupt(path.to_owned(), error.to_string());
         }
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some space there",
+        ErrorKind::ResourceBusy => "try again when fewer containers start and stop",
+        ErrorKind::NotFound => "see 'weave doctor'",
         ErrorKind::ReadOnlyFilesystem => "mount that file system for writing",
         _ => "check the kernel log (dmesg) for disk errors",
     };

@@ -13,6 +13,7 @@
 //! reach the disk no later than the next change that does.
 
 mod disk;
+mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -24,6 +25,7 @@ use disk::{Content, Disk, Write};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+pub use snapshot::Snapshot;
 
 use weave_ipam::persist::{Changes, Head, Persisted};
 use weave_ipam::ring::Entry;
@@ -34,8 +36,8 @@ use weave_node::{PeerIdentity, Saved, Updates};
 /// Name of the file in the data directory.
 pub const FILE_NAME: &str = "weave.redb";
 
-/// Format version; increased when older programs would misread the values.
-const VERSION: u32 = 3;
+/// Version of all saved data and of backups; increased when older programs would misread them (docs/reference/versions.md).
+pub const VERSION: u32 = 3;
 const KEY_VERSION: &str = "version";
 /// Key of the allocator's ring without its entries. All keys of the allocator begin with [`IPAM_PREFIX`].
 const KEY_IPAM_HEAD: &str = "ipam:head";
@@ -110,10 +112,10 @@ pub enum StoreError {
     #[error("no permission to use {}: run as root, or choose another place with --data-dir", .0.display())]
     Permission(PathBuf),
     /// The content is invalid.
-    #[error("{} is damaged ({}): restore it from a backup or move it away, and run 'weave launch --resume'; or start over with 'weave-ctl reset --force' and 'weave join'", .0.display(), .1)]
+    #[error("{} is damaged ({}): run 'weave stop' and 'weave restore FILE' if you have a backup; otherwise move it away, and run 'weave launch --resume'; or start over with 'weave-ctl reset --force' and 'weave join'", .0.display(), .1)]
     Corrupt(PathBuf, String),
     /// The file was written by a newer version.
-    #[error("{} has format version {}, this program knows {VERSION}: use the newer weave-ctl that wrote it, or start over with 'weave-ctl reset --force' and 'weave join'", .0.display(), .1)]
+    #[error("{} has data version {}, and this weave reads version {VERSION}: install the newer weave that wrote it. To go back instead, run 'weave reset --force', and then 'weave restore FILE' with a backup from before the upgrade, or 'weave join'", .0.display(), .1)]
     Version(PathBuf, u32),
     /// The file was written by a build from before the first release.
     #[error("{} was written by a development build of weave, and this version cannot read it. Nothing was deleted. Go back to that build, or start over with 'weave reset --force' and 'weave init' or 'weave join'", .0.display())]
@@ -139,8 +141,17 @@ impl Store {
             },
             Err(error) => return Err(error),
         };
-        let store = Self {
-            path,
+        let store = Self::with(&path, disk, all);
+        if let Some(error) = write_failure {
+            store.memory().set_write_failure(&error);
+        }
+        store.check_version()?;
+        Ok(store)
+    }
+
+    fn with(path: &Path, disk: Disk, all: Content) -> Self {
+        Self {
+            path: path.to_owned(),
             disk: Mutex::new(disk),
             memory: Mutex::new(Memory {
                 all,
@@ -148,12 +159,7 @@ impl Store {
             }),
             strict: AtomicBool::new(false),
             changed: tokio::sync::Notify::new(),
-        };
-        if let Some(error) = write_failure {
-            store.memory().set_write_failure(&error);
         }
-        store.check_version()?;
-        Ok(store)
     }
 
     /// Sets whether changes that cannot be saved are refused (`true`) or delayed.

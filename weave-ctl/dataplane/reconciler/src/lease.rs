@@ -1,6 +1,6 @@
 //! Keeps an ephemeral host from using addresses that may belong to others (control.md 1.22). The BPF programs stop all its
 //! frames at the end of the lease, with or without a daemon. The daemon also closes the ports of the containers, and takes
-//! the host's own addresses from the bridge.
+//! the host's own addresses from the bridge. A restored host that is on hold is treated the same (control.md 8.8).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -34,7 +34,7 @@ impl Lease {
         }
         match (self.allowed.replace(allowed), &self.allowed) {
             (Some(Leased { ranges: old, .. }), Some(Leased { ranges, .. })) => old != *ranges,
-            (_, Some(Unlimited)) => false,
+            (None | Some(Unlimited), Some(Unlimited)) => false,
             _ => true,
         }
     }

@@ -8,6 +8,7 @@ use weave_types::fallback::Fallback;
 use weave_types::units;
 
 use crate::traffic::Traffic;
+use crate::v1::restore::RestoreProgress;
 
 /// State of the daemon's process.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -29,6 +30,9 @@ pub struct Process {
     /// Whether the host has lost its data, and waits for the address ring.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_data_lost: bool,
+    /// What the host waits for, while it is on hold after a restore.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<RestoreProgress>,
     /// Number of open file descriptors.
     pub open_files: u64,
     /// Maximum number of open file descriptors.

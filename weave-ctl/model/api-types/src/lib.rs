@@ -519,9 +519,12 @@ pub struct Ipam {
     /// Extension: age of the oldest pending allocation, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pending_seconds: Option<u64>,
-    /// Extension: whether allocation is paused, because this host is ephemeral and has no lease.
+    /// Extension: whether allocation is paused, because this host is ephemeral and has no lease, or is on hold after a restore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub withheld: bool,
+    /// Extension: whether a restore is the reason for `withheld`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_on_hold: bool,
     /// Whether the first request for an address would create the ring. Known only inside the daemon.
     #[serde(skip)]
     pub can_create_ring: bool,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::v1::restore::RestoreProgress;
 use crate::{Ipam, Report};
 
 /// Advice for a host that has lost its data, until it has an address ring.
@@ -20,9 +21,21 @@ pub struct Wait {
 }
 
 impl Report {
+    /// Returns what this host waits for, if it is on hold after a restore.
+    #[must_use]
+    pub fn restore(&self) -> Option<&RestoreProgress> {
+        self.process.as_ref()?.restore.as_ref()
+    }
+
     /// Returns the reason why this host cannot give out an address, on the assumption that a request is waiting.
     #[must_use]
     pub fn address_wait(&self) -> Wait {
+        if let Some(hold) = self.restore() {
+            return Wait {
+                reason: format!("{hold}; 'weave doctor' says what to do"),
+                needs_peer: true,
+            };
+        }
         let none = Ipam::default();
         let ipam = self.ipam.as_ref().unwrap_or(&none);
         let undivided = "the address range is not divided yet";

@@ -242,7 +242,7 @@ fn refusal(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Optio
             .run("weave status, on both hosts, shows why an overlay is missing"),
         ErrorKind::IncompatibleVersion => Finding::problem(Code::IncompatibleVersion, text)
             .why("the two hosts cannot connect")
-            .run("weave version, on both hosts"),
+            .run("weave version --verbose, on both hosts; then upgrade the older one"),
         ErrorKind::NameCollision
         | ErrorKind::Duplicate
         | ErrorKind::Refused

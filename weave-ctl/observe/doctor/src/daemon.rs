@@ -34,7 +34,8 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         found.push(
             Finding::problem(Code::DataDamaged, why.clone())
                 .why("the data file holds the peer name of this host, its part of the address range, and the addresses in use")
-                .run("weave stop; restore the file from a backup or move it away, then: weave launch --resume. The host keeps its key or password")
+                .run("with a backup: weave stop; weave restore FILE")
+                .run("without one: weave stop; move the file away, then: weave launch --resume. The host keeps its key or password")
                 .run("or, to start over: weave reset --force, then weave join with a new token"),
         );
     }
@@ -68,6 +69,13 @@ fn check_with_report(report: &Report, facts: &HostFacts) -> Vec<Finding> {
             Finding::problem(Code::NotSaved, failure)
                 .why("addresses cannot be allocated, released or exposed, and peers cannot be added; everything else works")
                 .run("fix the error above; the daemon then continues without a restart"),
+        );
+    }
+    if let Some(hold) = &process.restore {
+        found.push(
+            Finding::problem(Code::RestoreOnHold, hold.to_string())
+                .why("its containers stay disconnected, because the backup may be out of date")
+                .run(hold.advice()),
         );
     }
     if process.restarts > 0 {

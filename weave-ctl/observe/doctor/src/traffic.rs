@@ -101,6 +101,7 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::Lost(item) => Finding::warning(Code::ConfigurationLost, format!("{item} was lost with this host's data"))
             .why("the data file was missing, or is an older backup, and no other host keeps a copy")
             .run("add it again with 'weave service', 'weave dns-add' or 'weave expose'")
+            .run("or, with a backup that has it: weave stop; weave restore FILE")
             .run("if it is no longer needed: weave restart"),
         Notice::DockerNetwork(text) => Finding::warning(Code::DockerNetwork, text)
             .why("containers with --net=weave may not reach those of other hosts")

@@ -284,7 +284,9 @@ impl Inspector {
                 Ok(Message::Question(number, request)) if answering.len() < MAX_ANSWERING => {
                     let own = self.clone();
                     answering.spawn(timeout(SLOW_TIMEOUT, async move {
-                        if let Ok(value) = own.answer(request, Asker::OtherHost(from)).await {
+                        if own.knows_members().await
+                            && let Ok(value) = own.answer(request, Asker::OtherHost(from)).await
+                        {
                             own.send(from, &Message::Answer(number, value)).await;
                         }
                     }));
@@ -371,6 +373,12 @@ impl Inspector {
         own.published.clear();
         own.gaps.extend(wanted.doctor.then(|| OUT_OF_SCOPE.to_owned()));
         Ok(own)
+    }
+
+    /// Returns false while this host is on hold after a restore, and may take a revoked host for a member.
+    async fn knows_members(&self) -> bool {
+        let own = self.0.node.report(Detail::Metrics).await;
+        own.is_ok_and(|own| own.report.restore().is_none())
     }
 
     /// Returns whether the asker gets flows, probes and the complete `doctor`.

@@ -307,7 +307,8 @@ impl Record {
     }
 
     /// Returns whether a link is the port of this record, and not a later one with its name.
-    pub(crate) fn has(&self, port: &Link) -> bool {
+    #[must_use]
+    pub fn has(&self, port: &Link) -> bool {
         // Whatever a record says, weave never takes another program's interface for its own.
         is_port(&port.name)
             && port.name == self.port

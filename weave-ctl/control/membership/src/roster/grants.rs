@@ -43,6 +43,13 @@ pub struct Change {
     remove: Grants,
 }
 
+impl Change {
+    /// Returns whether the change adds a grant, or lifts the scope.
+    pub(super) fn gives_rights(&self) -> bool {
+        !self.add.is_default() || self.scope.as_ref().is_some_and(BTreeSet::is_empty)
+    }
+}
+
 impl Grants {
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()

@@ -79,6 +79,22 @@ pub enum Statement {
 }
 
 impl Statement {
+    fn gives_rights(&self) -> bool {
+        match self {
+            Self::Admit { .. } => true,
+            Self::Grant { change, .. } => change.gives_rights(),
+            _ => false,
+        }
+    }
+
+    /// Returns whether a signed line says nothing besides this statement.
+    fn is_all_of(&self, line: &str) -> bool {
+        let mut fields: serde_json::Map<_, _> = serde_json::from_str(line).unwrap_or_default();
+        fields.remove("by");
+        fields.remove("signature");
+        serde_json::json!(self).as_object() == Some(&fields)
+    }
+
     /// Returns the admission of a member, without a token.
     #[must_use]
     pub fn admit_member(key: PublicKey, host: Applicant) -> Self {
@@ -118,7 +134,11 @@ struct Record {
 impl Record {
     fn decode(line: &str) -> Option<Self> {
         let by = Purpose::Roster.signer(line)?;
-        let statement = serde_json::from_str(line).ok()?;
+        let statement: Statement = serde_json::from_str(line).ok()?;
+        // A field of a later version may be a limit, without which the record would allow more than its signer meant.
+        if statement.gives_rights() && !statement.is_all_of(line) {
+            return None;
+        }
         let is_unprintable = |text: &str| text.len() > MAX_NICKNAME || text.contains(char::is_control);
         if line.contains('\n')
             || matches!(&statement, Statement::Admit { host, .. } if is_unprintable(&host.nickname))

@@ -7,7 +7,7 @@ use std::time::Duration;
 use weave_mesh::ConnId;
 use weave_mesh::candidates::OwnAddresses;
 use weave_mesh::core as mesh;
-use weave_mesh::handshake::Dialect;
+use weave_mesh::handshake::{DIALECT, Dialect, Features};
 use weave_mesh::message::Message;
 use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::socket_address::is_link_local;
@@ -20,13 +20,30 @@ use crate::{ConnectionCommand, Handshake, KNOWN_PEERS_KEY, Targets, Time, UDP_AD
 /// Minimum interval between writes of the addresses of peers: many appear when a cluster starts.
 const SAVE_PEERS_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Says which of two hosts with different protocol versions has to be upgraded.
+fn version_advice(features: &Features) -> String {
+    let (key, ours) = DIALECT;
+    let theirs: u32 = features
+        .extra
+        .get(key)
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0);
+    let older = if ours.parse().is_ok_and(|ours: u32| ours < theirs) {
+        "this host"
+    } else {
+        "the peer"
+    };
+    format!(
+        "the peer speaks protocol version {theirs}, and this host version {ours}: upgrade weave on {older}"
+    )
+}
+
 impl Node {
     pub(super) fn on_connected(&mut self, time: Time, handshake: Handshake) {
         let done = handshake.mesh;
         let trust = &mut self.gossip.parts.trust;
         let admitted = if done.features.dialect() == Dialect::Unsupported {
-            let advice =
-                "the peer runs an incompatible build of weave: install the same version on both hosts";
+            let advice = version_advice(&done.features);
             Err(ConnectionError::new(ErrorKind::IncompatibleVersion, advice))
         } else if done.is_over_udp && handshake.session.is_none() {
             Err(ConnectionError::other("a connection over UDP must be encrypted"))

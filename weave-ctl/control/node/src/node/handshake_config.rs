@@ -22,6 +22,8 @@ impl Node {
             stake: match () {
                 // Of two hosts with one key, one has to give way.
                 () if self.config.is_name_given && !self.has_bound_name() => Stake::Chosen,
+                // A restored copy gives way to an original that still runs.
+                () if self.hold.is_some() => Stake::Nothing,
                 () if self.gossip.parts.policy.ports().iter().next().is_some() => Stake::Containers,
                 () if self.gossip.allocator().is_some_and(owns_space) => Stake::Space,
                 () => Stake::Nothing,

@@ -61,7 +61,8 @@ impl Node {
     /// Handles the messages about leases, renews this host's, and tells the kernel which addresses it may use.
     pub(super) fn serve_leases(&mut self, time: Time) {
         for (signer, message) in self.gossip.parts.trust.take_lease_messages() {
-            if let Some(ours) = self.gossip.parts.trust.credentials().cloned()
+            if self.hold.is_none()
+                && let Some(ours) = self.gossip.parts.trust.credentials().cloned()
                 && let Some(sender) = ours.roster.member(signer)
                 && let Some(answer) = self.on_lease_message(time, &ours, signer, message)
             {
@@ -69,7 +70,9 @@ impl Node {
             }
         }
         let mut allowed = AddressUse::Unlimited;
-        if let Some(lessor) = self.lessor() {
+        if self.hold.is_some() {
+            allowed = AddressUse::Forbidden;
+        } else if let Some(lessor) = self.lessor() {
             let send = |request| self.gossip.send_lease_message(time, lessor, request);
             self.leases.lessee.renew(time.since_boot, send);
             if self.leases.lessee.is_overdue(time.since_boot) {
@@ -154,7 +157,10 @@ impl Node {
     /// Removes the hosts whose leases from this admin have ended. The allocator then takes their addresses over.
     pub(super) fn expire_leases(&mut self, time: Time) {
         let trust = &mut self.gossip.parts.trust;
-        let Some(ours) = trust.credentials().filter(|_| trust.shut_out().is_none()) else {
+        let Some(ours) = trust
+            .credentials()
+            .filter(|_| trust.shut_out().is_none() && !trust.is_on_hold)
+        else {
             return;
         };
         let lessees = ours.roster.lessees(ours.key.public());

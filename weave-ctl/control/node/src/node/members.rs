@@ -311,7 +311,7 @@ impl Node {
         uninformed.retain(|name| ephemeral.contains(name) && self.gossip.mesh.peer(*name).is_none());
         let owners = self.gossip.owners();
         let abandoned = &owners & &self.effects.evicted;
-        let is_heir = !abandoned.is_empty() && self.is_heir(&owners);
+        let is_heir = !abandoned.is_empty() && self.hold.is_none() && self.is_heir(&owners);
         self.effects.settled = if is_heir {
             self.effects.settled.saturating_add(1)
         } else {

@@ -69,6 +69,7 @@ impl Node {
     }
 
     fn execute(&mut self, time: Time, id: RequestId, request: Request) -> Result<When, RequestError> {
+        self.check_hold(&request)?;
         match request {
             Request::Allocate {
                 owner,
@@ -143,6 +144,7 @@ impl Node {
                 allocator.adopt(out, id, peer.as_deref())
             }),
             Request::Network(request) => self.ask_networks(time, id, request).map(|()| When::Later),
+            Request::ConfirmRestore { force } => self.confirm_restore(time, force).map(|()| When::Updated),
             Request::Depart => self.depart(time),
             Request::Leave => {
                 self.leave(id);
@@ -243,6 +245,7 @@ impl Node {
             Request::Report(detail) => {
                 let sources = Sources {
                     lease_left: self.lease_left(time),
+                    restore: self.restore_progress(),
                     time,
                     config: &self.config,
                     identity: &self.identity,

@@ -457,7 +457,7 @@ impl Trust {
 }
 
 /// Returns the nickname of a peer, or its name if that is unknown.
-pub(super) fn report_name(mesh: &Mesh, name: PeerName) -> String {
+pub(crate) fn report_name(mesh: &Mesh, name: PeerName) -> String {
     let remembered = || Some(&mesh.remembered(name)?.nickname);
     match mesh.peer(name).map(|peer| &peer.nickname).or_else(remembered) {
         Some(nickname) if !nickname.is_empty() => nickname.clone(),

@@ -6,7 +6,7 @@ mod tests;
 use axum::Router;
 use axum::http::Uri;
 use axum::response::Response;
-use weave_api_types::v1::ErrorCode;
+use weave_api_types::v1::{ErrorCode, VERSION};
 use weave_compat::http::{self as compat, Control, Status};
 use weave_http::reply;
 
@@ -52,7 +52,17 @@ pub fn reader_router(host: Host) -> Router {
 async fn not_found(uri: Uri) -> Response {
     if weave_api_types::v1::contains(uri.path()) {
         reply::json_error(&ErrorCode::NotFound.error("this listener has no such route"))
+    } else if let Some(version) = version_in(uri.path()) {
+        let advice = format!(
+            "this daemon has API version {VERSION}, not {version}: use /v{VERSION}, or upgrade weave"
+        );
+        reply::json_error(&ErrorCode::NotFound.error(advice))
     } else {
         reply::not_found()
     }
+}
+
+/// Returns the number in a path such as `/v2/ready`.
+fn version_in(path: &str) -> Option<u32> {
+    path.strip_prefix("/v")?.split('/').next()?.parse().ok()
 }

@@ -9,6 +9,7 @@ use weave_api_types::v1::cluster::{
     InitCluster, Invitation, InvitationList, ListInvitations, LockCluster, Locked, PasswordFinished,
     PasswordProgress, Recover, Recovered, RevokeHost, Revoked, Secret, WithdrawInvitation,
 };
+use weave_api_types::v1::restore::ConfirmRestore;
 use weave_api_types::v1::{Done, Error};
 use weave_membership::roster::{Hex, SecretKey};
 use weave_mesh::crypto::Password;
@@ -37,6 +38,7 @@ pub(crate) fn routes() -> Routes<NodeHandle> {
         .with(change_password)
         .with(finish_password)
         .with(adopt)
+        .with(confirm_restore)
 }
 
 fn recovery_key(secret: &Secret) -> Result<SecretKey, Error> {
@@ -110,6 +112,11 @@ async fn change_password(node: NodeHandle, request: ChangePassword) -> Result<Pa
 
 async fn finish_password(node: NodeHandle, request: FinishPassword) -> Result<PasswordFinished, Error> {
     Ok(node.finish_password(request).await?)
+}
+
+async fn confirm_restore(node: NodeHandle, request: ConfirmRestore) -> Result<Done, Error> {
+    node.confirm_restore(request.force).await?;
+    Ok(Done {})
 }
 
 async fn adopt(node: NodeHandle, request: AdoptRing) -> Result<AdoptedRing, Error> {

@@ -33,11 +33,13 @@ pub(crate) fn routes() -> Routes<Health> {
 async fn ready(health: Health, _: CheckReady) -> Result<Done, Error> {
     let report = (health.status.report)(Detail::Metrics).await?;
     let is_starting = !health.status.is_ready.load(Ordering::Acquire);
+    let hold = report.restore().map(ToString::to_string);
     let cannot_allocate = report
         .ipam
         .is_some_and(|ipam| ipam.withheld || (ipam.entries.is_empty() && !ipam.can_create_ring));
     let reasons = [
         is_starting.then(|| "weave is starting".to_owned()),
+        hold,
         health.joined.borrow().clone().err(),
         report.process.and_then(|process| process.disk_failure()),
         report.policy.and_then(|policy| policy.failure),

@@ -10,7 +10,7 @@ use weave_compat::data::{self as legacy, RETURNED};
 use weave_ipam::allocator::Changes;
 use weave_linux::link::Link;
 use weave_linux::{Netlink, expose};
-use weave_node::{KNOWN_PEERS_KEY, PeerIdentity, Targets, UDP_ADDRESSES_KEY, names};
+use weave_node::{KNOWN_PEERS_KEY, PeerIdentity, RestoreHold, Targets, UDP_ADDRESSES_KEY, names};
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_store::{self as store, Store, Stored};
 use weave_types::name::{PeerName, ShortId};
@@ -108,18 +108,21 @@ impl SavedState {
         if has_returned {
             store.set_flag(RETURNED, "")?;
         }
+        let mut has_lost_data = !store.load_prefixed::<RestoreHold>(RestoreHold::KEY)?.is_empty();
         if let Some(previous) = previous
             && stored.ipam.is_none()
         {
             previous.warn(&data_dir.join(store::FILE_NAME));
             identity.had_ring = true;
-            if options.host_key == Some(true)
-                && let Some(bridge) = bridge
-            {
-                remove_unexplained_addresses(nl, bridge).await?;
-            }
+            has_lost_data = true;
             let peers = data_loss::read_peers(&data_loss::peers_file(&options.paths, is_encrypted));
             store.save_updates(&[(KNOWN_PEERS_KEY.to_owned(), peers)].into());
+        }
+        if has_lost_data
+            && options.host_key == Some(true)
+            && let Some(bridge) = bridge
+        {
+            remove_unexplained_addresses(nl, bridge).await?;
         }
 
         store.save_updates(&[identity.update()].into());

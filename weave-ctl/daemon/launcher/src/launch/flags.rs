@@ -22,6 +22,9 @@ use crate::Failure;
     weave launch --password-file /etc/weave/password --trusted-subnets 10.0.1.0/24 host2"
 )]
 pub struct LaunchArgs {
+    /// Whether the caller reports the result.
+    #[arg(skip)]
+    pub(super) is_quiet: bool,
     /// Password that encrypts traffic between hosts; the same on all hosts (WEAVE_PASSWORD). It is briefly visible to
     /// all users of this host: the variable and --password-file are safer
     #[arg(long, allow_hyphen_values = true)]
@@ -102,6 +105,7 @@ impl LaunchArgs {
             password: None,
             mode: Mode::default(),
             replace: false,
+            is_quiet: false,
             service: false,
             plan: None,
             foreground,

@@ -46,7 +46,16 @@ impl Layers {
     }
 
     pub(super) fn resolve(&self) -> Result<Resolved, Failure> {
-        weave_config::resolve(&self.in_order()).map_err(Failure::error)
+        let resolved = weave_config::resolve(&self.in_order()).map_err(Failure::error)?;
+        // An option of a later version may protect the host, so it is not dropped silently.
+        let known = serde_json::to_value(&resolved.config).map_err(Failure::error)?;
+        let mut saved = self.cluster.entries.keys().chain(self.given.entries.keys());
+        if let Some(key) = saved.find(|key| known.get(key).is_none()) {
+            bail!(
+                "The saved option {key} is unknown to this version of weave. Install the version that saved it, and run 'weave options unset {key}' before you go back."
+            );
+        }
+        Ok(resolved)
     }
 
     /// Returns the merged configuration.
@@ -63,7 +72,7 @@ impl Layers {
     }
 
     /// Returns the [`saved::directories`] of a host with this configuration.
-    pub(super) fn directories(&self, paths: &Paths) -> Vec<PathBuf> {
+    pub(crate) fn directories(&self, paths: &Paths) -> Vec<PathBuf> {
         let data_dir = self
             .in_order()
             .into_iter()

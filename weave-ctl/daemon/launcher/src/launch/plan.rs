@@ -275,7 +275,7 @@ pub(crate) fn with_current_file(running: &Layers, env: &Env) -> Result<Layers, F
     if !running.file.entries.is_empty() && !env.config_file.exists() {
         // The defaults may be less strict.
         bail!(
-            "{} is missing: restore it, or create an empty file to use the defaults",
+            "{} is missing: put it back ('weave restore FILE' does, from a backup), or create an empty file to use the defaults",
             env.config_file.display()
         );
     }

@@ -20,7 +20,7 @@ use weave_linux::firewall::blocking_chains;
 use weave_linux::process::lock::{Lock, LockError};
 
 use super::entry::Entry;
-use super::flags::LaunchArgs;
+use super::flags::{Flags, LaunchArgs};
 use super::options::{fatal, for_launch};
 use super::password;
 use super::plan::{self, Configured, Plan};
@@ -67,6 +67,14 @@ pub fn launch(args: LaunchArgs, env: &Env, given_words: &[String]) -> Outcome {
     launched
 }
 
+/// Starts the daemon like `weave launch --resume`, but prints no summary.
+pub(crate) fn resume_quietly(env: &Env) -> Outcome {
+    let mut args = LaunchArgs::new(Flags::default(), Some(false));
+    args.mode.resume = true;
+    args.is_quiet = true;
+    launch(args, env, &[])
+}
+
 /// Checks the options, and starts the daemon. With `entry` the host gets a key, after all checks have passed.
 /// `command_lock` is held until other commands can find the daemon.
 pub(super) fn run(
@@ -79,6 +87,7 @@ pub(super) fn run(
     if args.has_token() {
         return Err(fatal("a token is not a peer: run 'weave join' with it."));
     }
+    crate::backup::check_not_interrupted(&env.paths)?;
     // `DETACHED` is set in the daemon that `launch` spawns. That process always stays in the foreground, so that no
     // combination of flags makes it spawn another daemon.
     let detached_value = std::env::var(DETACHED).ok();
@@ -289,6 +298,9 @@ fn run_in_background(
     block_on(async {
         warn_no_fast_path(&options, &client).await;
         warn_blocking_chains(&options).await;
+        if args.is_quiet {
+            return Ok(());
+        }
         if !options.config.http_addr.is_empty() {
             if io::stdout().is_terminal() || entry.is_some() {
                 let has_joined = summary::print(&client, &options).await?;

@@ -10,6 +10,7 @@ mod error;
 pub mod networks;
 pub mod paths;
 pub mod policy;
+pub mod restore;
 pub mod schema;
 pub mod services;
 
@@ -17,6 +18,9 @@ pub use error::{Error, ErrorCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+/// Version of this API, as in its paths (docs/reference/versions.md).
+pub const VERSION: u32 = 1;
 
 /// Returns whether a URL path belongs to this API.
 #[must_use]

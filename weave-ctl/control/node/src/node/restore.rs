@@ -1,0 +1,225 @@
+//! The hold on a host that was restored from a backup (control.md 8.8). Such a host may trust keys that are revoked, and own
+//! addresses that it has given away. Gossip corrects both; this module decides when that has happened.
+//!
+//! # Invariants
+//! - A host on hold is like an ephemeral one without a lease: it allocates nothing, and its containers are disconnected.
+//! - It admits no host, confirms no record of another admin, and vouches for no other restored host.
+//! - No single host can end the hold, because that host may be a revoked one.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use weave_api_types::v1::restore::RestoreProgress;
+use weave_ipam::allocator::Allocator;
+use weave_mesh::reconcile::hash;
+use weave_mesh::record_set::RecordSet as _;
+use weave_types::Now;
+use weave_types::name::PeerName;
+
+use super::{Node, Stage};
+use crate::trust::report_name;
+use crate::{Request, RequestError, Time, TrustRequest};
+
+pub(crate) const CHANNEL: &str = "weave-restore";
+/// Maximum length of a message, in bytes.
+pub(super) const MAX_MESSAGE: usize = 1024;
+/// Interval at which the hosts that have not agreed are asked.
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of the backup's hosts that must agree for the hold to end without the user.
+const MIN_WITNESSES: usize = 2;
+
+/// State of a restored host. It is saved until the hold ends.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RestoreHold {
+    /// Hosts in the backup. Later ones are no witnesses, as a revoked admin could have admitted them.
+    hosts: BTreeSet<PeerName>,
+    #[serde(skip)]
+    agreed: BTreeSet<PeerName>,
+    #[serde(skip)]
+    pub(super) ask_at: Now,
+}
+
+impl RestoreHold {
+    /// Key under which the hold is saved.
+    pub const KEY: &str = "restore";
+
+    /// Returns the value that puts a host on hold whose backup lists these hosts.
+    #[must_use]
+    pub fn value(hosts: BTreeSet<PeerName>) -> Value {
+        json!(Self {
+            hosts,
+            agreed: BTreeSet::new(),
+            ask_at: Now::ZERO
+        })
+    }
+}
+
+/// `uid` is that of the restored host's process, which tells it from an original that still runs.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", tag = "kind")]
+enum Message {
+    Ask {
+        uid: u64,
+    },
+    /// Hashes of the sender's roster, and of the ranges that its ring assigns to the restored host.
+    Answer {
+        uid: u64,
+        roster: u64,
+        space: Option<u64>,
+    },
+}
+
+impl Node {
+    /// Answers restored hosts, and ends this host's own hold once the others agree with it.
+    pub(super) fn serve_restores(&mut self, time: Time) {
+        for (from, payload) in std::mem::take(&mut self.gossip.parts.restores.received) {
+            if let Ok(message) = serde_json::from_slice(&payload) {
+                self.on_restore_message(time, from, &message);
+            }
+        }
+        let Some(hold) = self.hold.as_mut().filter(|hold| hold.ask_at <= time.now) else {
+            return;
+        };
+        hold.ask_at = time.now + ASK_INTERVAL;
+        let uid = self.mesh().own().map_or(0, |own| own.uid);
+        let (_, awaited) = self.agreed_and_awaited();
+        for peer in awaited {
+            self.send_restore_message(time, peer, &Message::Ask { uid });
+        }
+        if self.has_caught_up() {
+            self.end_hold(time);
+        }
+    }
+
+    fn on_restore_message(&mut self, time: Time, from: PeerName, message: &Message) {
+        let space_of = |peer| self.allocator().map(|allocator| allocator.fingerprint_of(peer));
+        let has_uid = |peer, uid| self.mesh().peer(peer).is_some_and(|known| known.uid == uid);
+        let own = self.identity.name;
+        match *message {
+            Message::Ask { uid } if self.hold.is_none() && has_uid(from, uid) => {
+                let answer = Message::Answer {
+                    uid,
+                    roster: self.roster_hash(),
+                    space: space_of(from),
+                };
+                self.send_restore_message(time, from, &answer);
+            }
+            Message::Answer { uid, roster, space } if has_uid(own, uid) => {
+                let is_same_space = space
+                    .zip(space_of(own))
+                    .is_none_or(|(theirs, ours)| theirs == ours);
+                if is_same_space
+                    && self.mesh().peer(from).is_some()
+                    && roster == self.roster_hash()
+                    && let Some(hold) = &mut self.hold
+                {
+                    hold.agreed.insert(from);
+                }
+            }
+            Message::Ask { .. } | Message::Answer { .. } => {}
+        }
+    }
+
+    fn send_restore_message(&mut self, time: Time, to: PeerName, message: &Message) {
+        if self.mesh().peer(to).is_some() {
+            let payload = json!(message).to_string().into();
+            self.gossip
+                .with(time, CHANNEL, |_, out| drop(out.unicast(to, payload)));
+        }
+    }
+
+    fn roster_hash(&self) -> u64 {
+        let keys = self.gossip.parts.trust.keys();
+        hash(&Vec::from_iter(keys.into_iter().flat_map(u64::to_be_bytes)))
+    }
+
+    /// Returns the hosts that may know what this one has forgotten: those that have agreed, and the rest.
+    fn agreed_and_awaited(&self) -> (BTreeSet<PeerName>, BTreeSet<PeerName>) {
+        let Some(hold) = &self.hold else {
+            return Default::default();
+        };
+        let mut hosts = BTreeSet::from_iter(self.mesh().peers().map(|peer| peer.name));
+        if let Some(members) = self.gossip.parts.trust.locked_members() {
+            hosts.retain(|peer| members.get(*peer).is_some());
+            let permanent = members.all().filter(|host| host.lease.is_none());
+            hosts.extend(permanent.map(|host| host.name));
+        } else {
+            hosts.extend(&hold.hosts | &self.gossip.owners());
+        }
+        hosts.retain(|peer| *peer != self.identity.name && !self.mesh().has_left(*peer));
+        hosts.into_iter().partition(|peer| hold.agreed.contains(peer))
+    }
+
+    fn has_caught_up(&self) -> bool {
+        let (agreed, awaited) = self.agreed_and_awaited();
+        let witnesses = self.hold.iter().flat_map(|hold| hold.hosts.intersection(&agreed));
+        let trust = &self.gossip.parts.trust;
+        // A crash must not leave the old state on the disk without the hold.
+        let is_roster_saved = trust.credentials().is_none() || trust.is_on_disk;
+        let is_saved = is_roster_saved && self.saving.is_idle() && self.saving.failure().is_none();
+        let is_running = matches!(self.stage, Stage::Running) && trust.shut_out().is_none();
+        awaited.is_empty() && witnesses.count() >= MIN_WITNESSES && is_saved && is_running
+    }
+
+    fn end_hold(&mut self, time: Time) {
+        tracing::info!("the restore is complete");
+        self.hold = None;
+        self.saving.update([(RestoreHold::KEY.to_owned(), None)]);
+        self.gossip.parts.trust.end_hold();
+        self.gossip.with_allocator(time, Allocator::end_hold);
+    }
+
+    /// Ends the hold on the user's word.
+    pub(super) fn confirm_restore(&mut self, time: Time, force: bool) -> Result<(), RequestError> {
+        let Some(progress) = self.restore_progress() else {
+            return Ok(());
+        };
+        self.saving.check()?;
+        if let Some(why) = self.gossip.parts.trust.shut_out() {
+            return Err(RequestError::bad(why));
+        }
+        if !force && !progress.awaited.is_empty() {
+            return Err(refusal(&progress));
+        }
+        self.end_hold(time);
+        Ok(())
+    }
+
+    /// Refuses a request with which a host on hold would change the cluster from outdated knowledge.
+    pub(super) fn check_hold(&self, request: &Request) -> Result<(), RequestError> {
+        let needs_current_state = match request {
+            Request::Trust(request) => matches!(
+                request,
+                TrustRequest::Create(_) | TrustRequest::Invite { .. } | TrustRequest::Lock { .. }
+            ),
+            Request::Depart | Request::RemovePeer { .. } => true,
+            _ => false,
+        };
+        match self.restore_progress() {
+            Some(progress) if needs_current_state => Err(refusal(&progress)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns what a restored host waits for; `None` unless it is on hold.
+    #[must_use]
+    pub fn restore_progress(&self) -> Option<RestoreProgress> {
+        self.hold.as_ref()?;
+        let members = self.gossip.parts.trust.members();
+        let nickname = |peer| match members.and_then(|members| members.get(peer)) {
+            Some(host) => host.nickname.clone(),
+            None => report_name(self.mesh(), peer),
+        };
+        let (agreed, awaited) = self.agreed_and_awaited();
+        Some(RestoreProgress {
+            answered: agreed.into_iter().map(nickname).collect(),
+            awaited: awaited.into_iter().map(nickname).collect(),
+        })
+    }
+}
+
+fn refusal(progress: &RestoreProgress) -> RequestError {
+    RequestError::bad(format!("{progress}. To go on, {}", progress.advice()))
+}

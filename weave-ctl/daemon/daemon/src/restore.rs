@@ -1,0 +1,184 @@
+//! The store with which a host starts after `weave restore` (control.md 8.8). Whatever the host still knows is newer than the
+//! backup, and wins: the containers in the kernel, and its own store if that is intact.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde::Deserialize as _;
+use weave_endpoints::Record;
+use weave_ipam::operations::EXPOSE;
+use weave_ipam::owned::OwnedRecord;
+use weave_ipam::persist::Persisted;
+use weave_linux::bridge::is_port;
+use weave_linux::link::Link;
+use weave_linux::{NetError, Netlink, expose};
+use weave_membership::roster::Credentials;
+use weave_mesh::address_book::KnownPeer;
+use weave_node::{KNOWN_PEERS_KEY, PeerIdentity, RestoreHold, names};
+use weave_store::{Snapshot, StoreError, Stored, attached_key};
+use weave_types::address::{Cidr, IpNetwork, ipv4};
+use weave_types::name::PeerName;
+
+use crate::inventory::NO_CONTAINER;
+
+/// What uses addresses on this host now.
+pub struct Interfaces {
+    ports: Vec<Link>,
+    on_bridge: Vec<Cidr>,
+}
+
+impl Interfaces {
+    /// Asks the kernel.
+    ///
+    /// # Errors
+    /// If the interfaces cannot be listed.
+    pub async fn find(bridge: &str) -> Result<Self, NetError> {
+        let nl = Netlink::current().await?;
+        let mut ports = nl.links().await?;
+        ports.retain(|link| is_port(&link.name));
+        let mut on_bridge = Vec::new();
+        if let Some(bridge) = nl.find_link(bridge).await? {
+            on_bridge.extend(ipv4(&expose::addresses(&nl, &bridge).await?));
+        }
+        Ok(Self { ports, on_bridge })
+    }
+}
+
+/// Returns the store of a restored host, which is on hold. `local` is the store that the host has now.
+///
+/// # Errors
+/// If a store has invalid values.
+pub fn merge(
+    mut backup: Snapshot,
+    local: Option<Snapshot>,
+    interfaces: &Interfaces,
+    credentials: Option<&Credentials>,
+) -> Result<Snapshot, StoreError> {
+    let old = backup.load()?;
+    let mut taken = drop_ended_containers(&mut backup, &old, &interfaces.ports);
+    let mut current = Stored::default();
+    if let Some(local) = local {
+        let stored = local.load()?;
+        // A store without a ring may be the empty one of a start after the loss.
+        if stored
+            .ipam
+            .as_ref()
+            .is_some_and(|ipam| !ipam.ring.entries.is_empty())
+        {
+            backup.values.extend(local.values);
+            current = stored;
+        }
+    }
+    let records = current.ipam.iter().flat_map(|ipam| ipam.owned.values());
+    let of_containers = records.filter(|record| record.id != EXPOSE);
+    taken.extend(
+        of_containers
+            .flat_map(|record| &record.cidrs)
+            .map(|cidr| cidr.ip()),
+    );
+
+    for exposed in old.exposed {
+        match current.exposed.iter_mut().find(|own| own.cidr == exposed.cidr) {
+            Some(own) => own.uses.extend(exposed.uses),
+            None if taken.contains(&exposed.cidr.ip()) => {}
+            None => current.exposed.push(exposed),
+        }
+    }
+    backup.set_exposed(&current.exposed);
+    for service in old.services {
+        if current.services.iter().all(|own| own.listen != service.listen) {
+            current.services.push(service);
+        }
+    }
+    backup.set_services(&current.services);
+    if let Some(ipam) = merge_addresses(old.ipam, current.ipam, &taken, &interfaces.on_bridge) {
+        backup.set_ipam(ipam)?;
+    }
+    if let Some(mut identity) = current.identity.or(old.identity) {
+        // The daemon chooses a new one. With the old one, neighbours would take this host for a restart of an original that still runs.
+        identity.instance = 0;
+        backup
+            .values
+            .insert(PeerIdentity::KEY.to_owned(), serde_json::json!(identity));
+    }
+    let hosts = credentials.map_or_else(|| remembered_peers(&backup), |ours| ours.roster.names());
+    // A host that is already on hold may have heard of further hosts from a revoked admin.
+    backup
+        .values
+        .entry(RestoreHold::KEY.to_owned())
+        .or_insert(RestoreHold::value(hosts));
+    Ok(backup)
+}
+
+/// Removes the records and names of the containers that have ended since the backup. Returns the addresses about which the
+/// backup is wrong: theirs, and those of later containers, which the daemon claims at its start. An ended container would
+/// otherwise release an address that a later one uses.
+fn drop_ended_containers(backup: &mut Snapshot, old: &Stored, ports: &[Link]) -> BTreeSet<IpAddr> {
+    let addresses_of = |port: &Link| port.identity().map(|identity| identity.addrs).unwrap_or_default();
+    let mut outdated = BTreeSet::from_iter(ports.iter().flat_map(addresses_of));
+    for (key, value) in &old.attached {
+        let record = Record::deserialize(value).unwrap_or_default();
+        let addresses = Vec::from_iter(record.networks().iter().map(IpNetwork::ip));
+        let present = ports.iter().find(|port| record.has(port)).map(addresses_of);
+        if present.is_some_and(|present| addresses.iter().all(|address| present.contains(address))) {
+            outdated.retain(|address| !addresses.contains(address));
+        } else if !record.port.is_empty() {
+            backup.values.remove(&attached_key(key));
+            outdated.extend(addresses);
+        }
+    }
+    backup.values.retain(|key, _| {
+        names::decode(key)
+            .is_none_or(|(owner, address, _)| owner.starts_with(NO_CONTAINER) || !outdated.contains(&address))
+    });
+    outdated
+}
+
+/// Returns the newer ring, with the addresses of the bridge and those of the backup that nobody has `taken` since.
+fn merge_addresses(
+    mut old: Option<Persisted>,
+    current: Option<Persisted>,
+    taken: &BTreeSet<IpAddr>,
+    on_bridge: &[Cidr],
+) -> Option<Persisted> {
+    let old_records = old
+        .as_mut()
+        .map(|old| std::mem::take(&mut old.owned))
+        .unwrap_or_default();
+    let mut state = current.or(old)?;
+    let mut records = Vec::from_iter(std::mem::take(&mut state.owned).into_values());
+    let mut recorded = BTreeSet::from_iter(
+        records
+            .iter()
+            .flat_map(|record| &record.cidrs)
+            .map(|cidr| cidr.addr),
+    );
+    let mut add = |mut new: OwnedRecord| {
+        new.cidrs.retain(|cidr| recorded.insert(cidr.addr));
+        match records.iter_mut().find(|record| record.id == new.id) {
+            Some(record) => record.cidrs.extend(new.cidrs),
+            None if new.cidrs.is_empty() => {}
+            None => records.push(new),
+        }
+    };
+    // The hold takes these off the bridge, perhaps before the daemon has seen them.
+    add(OwnedRecord {
+        id: EXPOSE.to_owned(),
+        is_container: false,
+        cidrs: on_bridge.to_vec(),
+    });
+    for mut record in old_records.into_values() {
+        record.cidrs.retain(|cidr| !taken.contains(&cidr.ip()));
+        add(record);
+    }
+    state.owned = (0..).zip(records).collect();
+    Some(state)
+}
+
+fn remembered_peers(store: &Snapshot) -> BTreeSet<PeerName> {
+    let peers = store
+        .values
+        .get(KNOWN_PEERS_KEY)
+        .and_then(|peers| Vec::<KnownPeer>::deserialize(peers).ok());
+    peers.into_iter().flatten().map(|peer| peer.name).collect()
+}

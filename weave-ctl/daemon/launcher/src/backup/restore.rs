@@ -1,0 +1,220 @@
+//! Writes a backup to this host. All checks come first; a marker keeps the daemon from starting until the last file is written.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, IsTerminal as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use weave_client::presence;
+use weave_daemon::host_key;
+use weave_daemon::restore::{Interfaces, merge};
+use weave_daemon::saved_password::SavedPassword;
+use weave_daemon::store::{Snapshot, StoreError};
+use weave_linux::process::lock::Lock;
+use weave_membership::roster::Credentials;
+use weave_types::file::{replace_durably, replace_private};
+
+use super::format::{Backup, FormatError};
+use super::{STDIO, read_policies, store_file, sync_directory_of};
+use crate::launch::{self, saved};
+use crate::{Env, Failure, Outcome, Paths, block_on, need_root, note, reset};
+
+/// File in the data directory that exists while a restore writes.
+const MARKER: &str = "weave.restoring";
+const OTHER_HOST: &str = "This machine has the data of another host than the backup. To replace it, run 'weave reset --force' first.";
+
+/// Fails if this host's files may be partly old and partly new.
+pub(crate) fn check_not_interrupted(paths: &Paths) -> Outcome {
+    if paths.data_dir.join(MARKER).exists() {
+        bail!(
+            "A restore of this host was interrupted. Run 'weave restore FILE' again, or start over with 'weave reset --force'."
+        );
+    }
+    Ok(())
+}
+
+/// Restores this host from a file, or for `-` from standard input, and starts the daemon. The host is then on hold.
+///
+/// # Errors
+/// If the backup is invalid or does not fit this host, a daemon runs, the disk fails, or the daemon does not start.
+pub fn restore(file: &Path, env: &Env) -> Outcome {
+    need_root()?;
+    let unchanged = |failure: Failure| failure!("{}\nNothing was changed.", failure.text);
+    let backup =
+        read(file).map_err(|why| unchanged(failure!("Cannot restore {}: {why}.", file.display())))?;
+    let _other_commands = launch::wait_for_other_commands(env)?;
+    if presence::is_running(&env.paths.run_dir) || presence::is_restart_pending(&env.paths.run_dir) {
+        bail!("weave is running. Run 'weave stop' first.");
+    }
+    let no_daemon = Lock::acquire(&env.paths.run_dir).map_err(Failure::error)?;
+    let backup = combine_with_host(backup, env).map_err(unchanged)?;
+    write(&backup, env)?;
+    drop(no_daemon);
+    launch::resume_quietly(env).map_err(|failure| {
+        failure!("{}\nThe backup is restored, but weave has not started. Fix the cause, and run 'weave launch --resume'.", failure.text)
+    })
+}
+
+fn read(file: &Path) -> Result<Backup, FormatError> {
+    if file != Path::new(STDIO) {
+        Backup::decode(File::open(file)?)
+    } else if io::stdin().is_terminal() {
+        Err(io::Error::other("standard input is a terminal").into())
+    } else {
+        Backup::decode(io::stdin())
+    }
+}
+
+/// Returns what to write: the backup, corrected by everything newer that this host still has.
+fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
+    let options = &mut backup.options;
+    // A new machine lacks /etc/default/weave.
+    options.given.entries.append(&mut options.managed.entries);
+    let config = options.config()?;
+    let directories = options.directories(&env.paths);
+    let local_store = match Snapshot::take(&store_file(options, env)?) {
+        Err(error @ StoreError::Version(..)) => return Err(Failure::error(error)),
+        // A missing or damaged file is the usual reason for a restore.
+        taken => taken.ok(),
+    };
+    let name_in = |store: &Snapshot| Some(store.load().ok()?.identity?.name);
+    let local_credentials = host_key::load(&directories).ok().flatten();
+    let bound_name = local_credentials.as_ref().and_then(|ours| Some(ours.own()?.name));
+    let local_name = bound_name.or_else(|| name_in(local_store.as_ref()?));
+    if local_name.is_some() && local_name != name_in(&backup.store) {
+        return Err(Failure::error(OTHER_HOST));
+    }
+    backup.credentials = merge_credentials(backup.credentials, local_credentials)?;
+    if backup
+        .credentials
+        .as_ref()
+        .and_then(Credentials::own)
+        .is_some_and(|own| !own.is_member())
+    {
+        bail!(
+            "This host was revoked, and a backup does not undo that. Run 'weave reset --force', and 'weave join' with a new token."
+        );
+    }
+    // The password may have been changed to lock somebody out.
+    if (SavedPassword { directories }).load().is_some() {
+        backup.passwords.clear();
+    }
+    if read_policies(&config.policy_dir).is_ok_and(|present| present == backup.policies) {
+        backup.policies.clear();
+    }
+    let interfaces = block_on(async { Ok(Interfaces::find(&config.weave_bridge).await?) })?;
+    backup.store = merge(
+        backup.store,
+        local_store,
+        &interfaces,
+        backup.credentials.as_ref(),
+    )
+    .map_err(Failure::error)?;
+    Ok(backup)
+}
+
+/// Joins two rosters. Revocations are records, so none is lost.
+fn merge_credentials(
+    old: Option<Credentials>,
+    local: Option<Credentials>,
+) -> Result<Option<Credentials>, Failure> {
+    let (old, mut local) = match (old, local) {
+        (Some(old), Some(local)) => (old, local),
+        (old, local) => return Ok(old.or(local)),
+    };
+    if old.key != local.key || old.roster.root() != local.roster.root() {
+        return Err(Failure::error(OTHER_HOST));
+    }
+    let lines: Vec<String> = old.roster.into();
+    if let Some(roster) = local.roster.with(lines.iter().map(String::as_str)) {
+        local.roster = roster;
+    }
+    Ok(Some(local))
+}
+
+fn write(backup: &Backup, env: &Env) -> Outcome {
+    let failed = |error: anyhow::Error| {
+        failure!("The restore is incomplete: {error:#}\nFix that, and run this command again.")
+    };
+    let marker = env.paths.data_dir.join(MARKER);
+    let store = store_file(&backup.options, env)?;
+    let policy_dir = backup.options.config()?.policy_dir;
+    write_file(&marker, b"", 0o600).map_err(failed)?;
+    write_data(backup, &store, &backup.options.directories(&env.paths)).map_err(failed)?;
+    write_config(backup, &env.config_file).map_err(failed)?;
+    write_policies(
+        backup,
+        &env.config_file.with_file_name("policy.restored"),
+        &policy_dir,
+    )
+    .map_err(failed)?;
+    saved::write(&env.paths, &backup.options)?;
+    let removed = reset::remove(&marker).and_then(|()| sync_directory_of(&marker));
+    removed.map_err(|error| failed(error.into()))
+}
+
+fn write_data(backup: &Backup, store: &Path, directories: &[PathBuf]) -> anyhow::Result<()> {
+    backup.store.write(store)?;
+    sync_directory_of(store)?;
+    if let Some(credentials) = &backup.credentials {
+        host_key::save(directories, credentials)?;
+    }
+    // The password itself comes last: a repeated restore that finds it writes none of these files.
+    for (name, content) in backup.passwords.iter().rev() {
+        for directory in directories.iter().rev() {
+            replace_private(&directory.join(name), content)?;
+        }
+    }
+    Ok(())
+}
+
+fn write_config(backup: &Backup, file: &Path) -> anyhow::Result<()> {
+    let present = fs::read(file).ok();
+    let Some(text) = backup
+        .config
+        .as_ref()
+        .filter(|text| present.as_deref() != Some(text.as_bytes()))
+    else {
+        return Ok(());
+    };
+    if let Some(present) = present {
+        let kept = file.with_added_extension("before-restore");
+        write_file(&kept, &present, 0o644)?;
+        note(&format!(
+            "NOTE: the previous configuration file is now {}.",
+            kept.display()
+        ));
+    }
+    write_file(file, text.as_bytes(), 0o644)
+}
+
+/// Writes the policy files to `aside`. In the policy directory, they would replace the whole cluster's newer policies.
+fn write_policies(backup: &Backup, aside: &Path, policy_dir: &Path) -> anyhow::Result<()> {
+    if backup.policies.is_empty() {
+        return Ok(());
+    }
+    reset::remove(aside)?;
+    for (name, text) in &backup.policies {
+        write_file(&aside.join(name), text.as_bytes(), 0o644)?;
+    }
+    // An empty directory would withdraw this host's policies, while a missing one leaves them in force.
+    let _ = fs::remove_dir(policy_dir);
+    note(&format!(
+        "NOTE: the backup's policy files are in {}. Compare them with 'weave policy list', and move them to {}.",
+        aside.display(),
+        policy_dir.display()
+    ));
+    Ok(())
+}
+
+/// Writes a file, and creates its directory for the same readers.
+fn write_file(file: &Path, content: &[u8], mode: u32) -> anyhow::Result<()> {
+    let directory_mode = if mode == 0o600 { 0o700 } else { 0o755 };
+    DirBuilder::new()
+        .recursive(true)
+        .mode(directory_mode)
+        .create(file.parent().unwrap_or(file))
+        .and_then(|()| replace_durably(file, content, mode))
+        .with_context(|| format!("cannot write {}", file.display()))
+}

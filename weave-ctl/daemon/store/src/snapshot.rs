@@ -1,0 +1,104 @@
+//! Copy of a store's content, for backups.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use weave_ipam::persist::{Changes, Persisted};
+use weave_linux::expose::Exposed;
+use weave_linux::service::Service;
+
+use crate::disk::{Content, Disk, from_io};
+use crate::{FILE_NAME, KEY_EXPOSED, KEY_SERVICES, KEY_VERSION, Store, StoreError, Stored};
+
+/// Content of a store at one moment.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Snapshot {
+    /// All values, by key.
+    pub values: BTreeMap<String, Value>,
+}
+
+impl Snapshot {
+    /// Reads a file without changing it, even while a daemon writes to it.
+    ///
+    /// # Errors
+    /// If the file is missing, damaged or of another format version.
+    pub fn take(path: &Path) -> Result<Self, StoreError> {
+        let (disk, all) = Disk::read(path)?;
+        let store = Store::with(path, disk, all);
+        store.check_copy()?;
+        Ok(Self {
+            values: store.load_prefixed("")?,
+        })
+    }
+
+    /// Parses the content.
+    ///
+    /// # Errors
+    /// If it is damaged or of another format version.
+    pub fn load(&self) -> Result<Stored, StoreError> {
+        self.reader().check_copy()
+    }
+
+    /// Replaces the state of the allocator.
+    ///
+    /// # Errors
+    /// If it cannot be encoded.
+    pub fn set_ipam(&mut self, state: Persisted) -> Result<(), StoreError> {
+        let store = self.reader();
+        let writes = store.writes(&Changes::all(state))?;
+        store.memory().apply(writes);
+        self.values = store.load_prefixed("")?;
+        Ok(())
+    }
+
+    /// Replaces the exposed addresses of the bridge.
+    pub fn set_exposed(&mut self, exposed: &[Exposed]) {
+        self.values.insert(KEY_EXPOSED.to_owned(), json!(exposed));
+    }
+
+    /// Replaces the exported, imported and routed ports.
+    pub fn set_services(&mut self, services: &[Service]) {
+        self.values.insert(KEY_SERVICES.to_owned(), json!(services));
+    }
+
+    /// Atomically replaces a store that nobody has open.
+    ///
+    /// # Errors
+    /// If the disk fails. The old file then remains.
+    pub fn write(&self, path: &Path) -> Result<(), StoreError> {
+        let new = path.with_extension("new");
+        // An interrupted attempt may have left one.
+        let _ = fs::remove_file(&new);
+        Disk::closed(&new).reopen(|| self.content())?;
+        fs::rename(&new, path).map_err(|error| from_io(path, &error))
+    }
+
+    fn content(&self) -> Content {
+        let encode = |(key, value): (&String, &Value)| (key.clone(), value.to_string().into_bytes());
+        self.values.iter().map(encode).collect()
+    }
+
+    /// Returns a store without a file, which must not commit anything.
+    fn reader(&self) -> Store {
+        let path = Path::new(FILE_NAME);
+        Store::with(path, Disk::closed(path), self.content())
+    }
+}
+
+impl Store {
+    /// Checks the version and the values. Unlike a new store, a copy must have a version.
+    fn check_copy(&self) -> Result<Stored, StoreError> {
+        if self.get::<u32>(KEY_VERSION)?.is_none() {
+            return Err(StoreError::Corrupt(
+                self.path.clone(),
+                "it has no version".to_owned(),
+            ));
+        }
+        self.check_version()?;
+        self.load()
+    }
+}

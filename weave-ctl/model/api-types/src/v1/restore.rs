@@ -1,0 +1,53 @@
+//! End of a restore from a backup (control.md 8.8).
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{Access, Done, Route};
+use crate::operation;
+
+/// Puts a restored host back into service. The caller vouches that no host which it trusts was revoked since the backup.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ConfirmRestore {
+    /// Whether to go on although hosts have not answered. Their addresses may then be given out twice.
+    #[serde(default)]
+    pub force: bool,
+}
+operation!(ConfirmRestore => Done, Route::post("/v1/restore/confirm", Access::Operator));
+
+/// Progress of a restored host that is still on hold. Its text says what the host waits for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RestoreProgress {
+    /// Nicknames of the hosts that agree with this one on the members and on its addresses.
+    pub answered: Vec<String>,
+    /// Nicknames of the hosts that have yet to.
+    pub awaited: Vec<String>,
+}
+
+impl RestoreProgress {
+    /// Returns what the user can do to end the hold.
+    #[must_use]
+    pub fn advice(&self) -> &'static str {
+        if self.awaited.is_empty() {
+            "check 'weave hosts', repeat any revocation, grant or password change that is missing, and run 'weave restore --confirm'"
+        } else {
+            "start those hosts, or run 'weave connect ADDRESS'. If they are lost too, repeat all revocations since the backup, and run \
+             'weave restore --confirm --force'"
+        }
+    }
+}
+
+impl fmt::Display for RestoreProgress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("this host was restored from a backup, and is on hold ")?;
+        if self.awaited.is_empty() {
+            f.write_str("because too few other hosts can tell it what has changed since")
+        } else {
+            write!(f, "until these hosts answer: {}", self.awaited.join(", "))
+        }
+    }
+}
