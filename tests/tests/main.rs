@@ -6,7 +6,9 @@
 mod addresses;
 mod allowed;
 mod api;
+mod api_version;
 mod attach;
+mod backup;
 mod bandwidth;
 mod boot;
 mod bugreport;

@@ -19,5 +19,7 @@ mod sim_networks;
 mod sim_partial;
 mod sim_paths;
 mod sim_policy;
+mod sim_protocol;
 mod sim_restart;
+mod sim_restore;
 mod sim_roster;
