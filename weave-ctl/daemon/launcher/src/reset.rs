@@ -69,7 +69,10 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     if let Some(cluster) = cluster
         && !is_shut_out
         && cluster.lease.is_none()
-        && cluster.hosts.len() > 1
+        && cluster
+            .hosts
+            .iter()
+            .any(|host| host.key != cluster.key && !host.role.is_excluded())
     {
         note(&format!(
             "NOTE: this host's key stays a member until an admin runs 'weave revoke {:.16}'.",
