@@ -132,11 +132,16 @@ pub fn run(command: &mut Command, limit: Duration) -> Result<Output> {
 ///
 /// # Errors
 /// As [`run`].
-pub fn run_at_terminal(mut script: Command, line: &str) -> Result<Output> {
+pub fn run_at_terminal(script: Command, line: &str) -> Result<Output> {
+    run_at_terminal_within(script, line, LIMIT)
+}
+
+/// As [`run_at_terminal`], with another time limit.
+pub fn run_at_terminal_within(mut script: Command, line: &str, limit: Duration) -> Result<Output> {
     script.env("SHELL", "/bin/sh").env("TERM", "dumb");
     let output = run(
         script.args(["--quiet", "--return", "--command", line, "/dev/null"]),
-        LIMIT,
+        limit,
     )?;
     Ok(Output {
         stdout: output.stdout.replace('\r', ""),

@@ -2,6 +2,7 @@
 //! so each test checks several things in turn.
 
 mod account;
+mod guide;
 mod migration;
 mod node_ports;
 mod nodes;

@@ -7,4 +7,3 @@ mod frames;
 mod names;
 mod oracle;
 mod plugin;
-mod reverse_proxy;

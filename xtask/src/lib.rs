@@ -12,6 +12,7 @@ pub mod dist;
 mod docker;
 pub mod ebpf;
 pub mod fuzz;
+mod provisioning;
 mod schemathesis;
 pub mod setup;
 pub mod setup_kubernetes;

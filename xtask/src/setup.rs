@@ -195,6 +195,7 @@ pub fn for_tests() -> Result<()> {
         crate::cnitool::build,
         crate::schemathesis::install,
         crate::docker::install_compose,
+        crate::provisioning::download,
     ] {
         if let Err(error) = install() {
             println!("  left out: {error:#}");

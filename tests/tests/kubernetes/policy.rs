@@ -123,7 +123,7 @@ pub fn admin_policy(mut spec: Value) -> Value {
 #[ignore = "needs root, Kubernetes"]
 fn policies_apply_to_pods_and_services() {
     with_cluster("policy", 2, |cluster| {
-        step("install weave", || cluster.install_weave())?;
+        step("follow the guide", || super::guide::install_weave(cluster))?;
         let specs = [("web", "h2"), ("db", "h2"), ("near", "h2"), ("far", "h1")];
         let [web, db, near, far] = cluster.run_pods(specs.map(|(name, node)| pod_spec(name, node)))?;
         let (web, db) = (Server::start(cluster, web)?, Server::start(cluster, db)?);

@@ -28,11 +28,12 @@ pub enum Requirement {
     MeshLibrary,
     Podman4,
     Promtool,
+    ProvisioningTools,
     Schemathesis,
 }
 
 impl Requirement {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::Root,
         Self::Esp,
         Self::Netkit,
@@ -47,6 +48,7 @@ impl Requirement {
         Self::MeshLibrary,
         Self::Podman4,
         Self::Promtool,
+        Self::ProvisioningTools,
         Self::Schemathesis,
     ];
 
@@ -80,6 +82,7 @@ impl Requirement {
             Self::MeshLibrary => "Weave Net's mesh library",
             Self::Podman4 => "podman 4",
             Self::Promtool => "promtool",
+            Self::ProvisioningTools => "provisioning tools",
             Self::Schemathesis => "schemathesis",
         }
     }
@@ -105,6 +108,7 @@ impl Requirement {
             Self::Helm => &built("kubernetes/helm"),
             Self::Cnitool => &built("tools/cnitool"),
             Self::Compose2 => &built(crate::docker::COMPOSE),
+            Self::ProvisioningTools => &built(crate::provisioning::ARCHIVE),
             Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
             // CRIU tests TCP repair on the loopback interface.
             Self::Criu => "ip link set lo up && criu check",
@@ -128,7 +132,9 @@ impl Requirement {
             Self::Criu => "install a version that supports this kernel",
             Self::Promtool => "install Prometheus",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",
-            Self::Cnitool | Self::Dpkg | Self::MeshLibrary | Self::Podman4 => "run the tests on Debian 12",
+            Self::Cnitool | Self::Dpkg | Self::MeshLibrary | Self::Podman4 | Self::ProvisioningTools => {
+                "run the tests on Debian 12"
+            }
         }
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 
-pub use debian::Archive;
+pub use debian::{Archive, host_release};
 pub use guest::{Arch, Guest, Kernel, unpack_open_vswitch};
 pub use machine::{Machine, NANOSECONDS_PER_INSTRUCTION, quote};
 

@@ -1,0 +1,113 @@
+//! The tutorial and the guides, each with what it expects. Pages that leave a cluster as they found it share one.
+
+use anyhow::{Result, ensure};
+use weave_tests::lab::{Place, Plan};
+
+use super::page::Page;
+use super::reader::{Machines as _, follow};
+use super::scene::{Scene, THREE_HOSTS, TWO_HOSTS};
+
+#[test]
+#[ignore = "needs root, dpkg"]
+fn getting_started() {
+    Plan::mesh(2).test("tutorial", |lab| {
+        let scene = Scene::boot(lab, &TWO_HOSTS)?;
+        scene.prepare("docker")?;
+        follow(&scene, &Page::read("docs/tutorials/getting-started.md")?)
+    });
+}
+
+#[test]
+#[ignore = "needs root, dpkg, Compose 2"]
+fn compose_on_three_servers() {
+    Plan::mesh(3).test("guide-compose", |lab| {
+        let scene = Scene::boot(lab, &THREE_HOSTS)?;
+        scene.install_compose()?;
+        scene.prepare("compose")?;
+        follow(&scene, &Page::read("docs/guides/compose.md")?)
+    });
+}
+
+#[test]
+#[ignore = "needs root, dpkg"]
+fn sandbox_and_troubleshooting() {
+    Plan::mesh(2).test("guide-sandbox", |lab| {
+        let scene = Scene::boot(lab, &TWO_HOSTS)?;
+        scene.prepare("docker")?;
+        scene.create_cluster()?;
+        let sandbox = follow(&scene, &Page::read("docs/guides/sandbox.md")?);
+        let troubleshooting = follow(&scene, &Page::read("docs/guides/troubleshooting.md")?);
+        sandbox.and(troubleshooting)
+    });
+}
+
+#[test]
+#[ignore = "needs root, dpkg"]
+fn home_and_cloud() {
+    Plan::mesh(3).test("guide-home", |lab| {
+        let servers = [
+            ("cloud", Place::Public),
+            ("home", Place::Filtering),
+            ("office", Place::Filtering),
+        ];
+        let scene = Scene::boot(lab, &servers)?;
+        scene.prepare("home-and-cloud")?;
+        follow(&scene, &Page::read("docs/guides/home-and-cloud.md")?)
+    });
+}
+
+#[test]
+#[ignore = "needs root, dpkg"]
+fn leaving_weave_net() {
+    Plan::mesh(2).test("guide-migrate", |lab| {
+        let scene = Scene::boot(lab, &TWO_HOSTS)?;
+        scene.copy("weave-ctl/compat/src/data/testdata/weavedata.db", "/root")?;
+        scene.prepare("migrating")?;
+        follow(&scene, &Page::read("docs/guides/migrating.md")?)
+    });
+}
+
+#[test]
+#[ignore = "needs root, dpkg, provisioning tools"]
+fn autoscaling_with_cloud_init() {
+    Plan::mesh(2).test("guide-workers", |lab| {
+        let scene = Scene::boot(lab, &[("host1", Place::Public), ("worker", Place::Filtering)])?;
+        scene.install_provisioning_tools()?;
+        scene.prepare("autoscaling")?;
+        follow(&scene, &Page::read("docs/guides/autoscaling.md")?)?;
+        check_no_secret_was_seen(&scene)
+    });
+}
+
+#[test]
+#[ignore = "needs root, dpkg, provisioning tools"]
+fn a_cluster_with_ansible() {
+    Plan::mesh(4).test("guide-ansible", |lab| {
+        let mut servers = THREE_HOSTS.to_vec();
+        servers.push(("laptop", Place::Filtering));
+        let scene = Scene::boot(lab, &servers)?;
+        scene.install_provisioning_tools()?;
+        scene.copy("contrib/ansible/weave.yml", "/root")?;
+        scene.prepare("ansible")?;
+        follow(&scene, &Page::read("docs/guides/ansible.md")?)?;
+        check_no_secret_was_seen(&scene)
+    });
+}
+
+/// Searches the journal, and the logs and process lists that the scene's scripts collect.
+fn check_no_secret_was_seen(scene: &Scene<'_>) -> Result<()> {
+    for name in scene.names() {
+        let seen = scene
+            .host(name)?
+            .sh("journalctl --output=export; cat /run/seen/*")?;
+        ensure!(
+            seen.contains("/lib/systemd/systemd\0"),
+            "{name} has recorded no processes"
+        );
+        let leak = seen
+            .split(['\n', '\0'])
+            .find(|line| line.contains("WEAVE1-") || line.contains("WEAVE-RECOVERY-"));
+        ensure!(leak.is_none(), "{name} has shown a secret: {leak:?}");
+    }
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! What a page tells its reader to do.
+//!
+//! | in the page | meaning |
+//! |---|---|
+//! | `host1# COMMAND` or `laptop$ COMMAND` in a `console` block | runs on that host, and prints the lines below it |
+//! | `…` in the output | any text, or on a line of its own, any lines |
+//! | `WEAVE1-…` in a command | the last word that was printed with this beginning |
+//! | `<!-- exit 2 -->` | the exit status of the next command, which is otherwise 0 |
+//! | `<!-- host1# COMMAND -->` | runs unseen: an event, such as a fault, or a further check |
+//! | a block with `# NAME` in its first two lines | a file, which is saved in each host's working directory |
+//! | likewise with `# NAME, continued` | more lines for that file |
+
+use std::fs;
+
+use anyhow::{Context, Result, bail, ensure};
+use weave_tests::lab::repository;
+
+/// Placeholder for any text in a line, or for any lines.
+pub(super) const ANY: &str = "…";
+/// Beginning of the lines that only a slow machine prints.
+const PROGRESS: &str = "Waiting for ";
+const FENCE: &str = "```";
+
+/// Steps of a page, in their order.
+pub(crate) struct Page {
+    pub(super) steps: Vec<Step>,
+}
+
+pub(super) struct Step {
+    /// Heading above the step.
+    pub(super) section: String,
+    pub(super) action: Action,
+}
+
+pub(super) enum Action {
+    Run(Typed),
+    Save(File),
+}
+
+/// Command, with the result that the page shows.
+#[derive(Debug, PartialEq)]
+pub(super) struct Typed {
+    pub(super) host: String,
+    pub(super) line: String,
+    pub(super) output: Vec<String>,
+    pub(super) status: i32,
+}
+
+pub(super) struct File {
+    pub(super) name: String,
+    pub(super) text: String,
+    pub(super) is_continued: bool,
+}
+
+impl Page {
+    /// Reads a page, given by its path in the repository.
+    pub(crate) fn read(path: &str) -> Result<Self> {
+        let text = fs::read_to_string(repository().join(path))?;
+        Self::parse(&text).with_context(|| path.to_owned())
+    }
+
+    fn parse(text: &str) -> Result<Self> {
+        let mut page = Self { steps: Vec::new() };
+        let mut section = "";
+        let mut status = 0;
+        let mut lines = text.lines();
+        while let Some(line) = lines.next() {
+            let line = line.trim();
+            let mut actions = Vec::new();
+            if let Some(heading) = line.strip_prefix("## ") {
+                section = heading;
+            } else if let Some(number) = comment(line).and_then(|text| text.strip_prefix("exit ")) {
+                status = number.parse()?;
+            } else if let Some(mut unseen) = comment(line).and_then(Typed::parse) {
+                unseen.output.push(ANY.to_owned());
+                actions.push(Action::Run(unseen));
+            } else if let Some(language) = line.strip_prefix(FENCE) {
+                let body = Vec::from_iter(lines.by_ref().take_while(|line| line.trim() != FENCE));
+                match language {
+                    "console" => actions = session(&body)?,
+                    _ => actions.extend(File::parse(&body).map(Action::Save)),
+                }
+            }
+            for mut action in actions {
+                if let Action::Run(command) = &mut action {
+                    command.status = std::mem::take(&mut status);
+                }
+                let section = section.to_owned();
+                page.steps.push(Step { section, action });
+            }
+        }
+        ensure!(page.commands().next().is_some(), "the page has no commands");
+        Ok(page)
+    }
+
+    pub(super) fn commands(&self) -> impl Iterator<Item = &Typed> {
+        self.steps.iter().filter_map(|step| match &step.action {
+            Action::Run(command) => Some(command),
+            Action::Save(_) => None,
+        })
+    }
+
+    /// Removes a section from the page, and returns it.
+    pub(super) fn take(&mut self, heading: &str) -> Result<Self> {
+        let steps = Vec::from_iter(self.steps.extract_if(.., |step| step.section == heading));
+        ensure!(!steps.is_empty(), "no steps under {heading:?}");
+        Ok(Self { steps })
+    }
+}
+
+fn comment(line: &str) -> Option<&str> {
+    line.strip_prefix("<!-- ")?.strip_suffix(" -->")
+}
+
+fn session(lines: &[&str]) -> Result<Vec<Action>> {
+    let mut actions = Vec::new();
+    for line in lines {
+        match (Typed::parse(line), actions.last_mut()) {
+            (Some(command), _) => actions.push(Action::Run(command)),
+            (None, Some(Action::Run(command))) => command.output.push(single_spaces(line)),
+            (None, _) => bail!("a console block begins without a prompt: {line}"),
+        }
+    }
+    Ok(actions)
+}
+
+impl Typed {
+    fn parse(line: &str) -> Option<Self> {
+        let (prompt, command) = line.trim_start().split_once(' ')?;
+        let host = prompt.strip_suffix(['#', '$']).filter(|host| !host.is_empty())?;
+        Some(Self {
+            host: host.to_owned(),
+            line: command.replace("amd64", weave_image::HOST_ARCH),
+            output: Vec::new(),
+            status: 0,
+        })
+    }
+
+    /// Returns whether a text is what the page shows.
+    pub(super) fn shows(&self, printed: &str) -> bool {
+        let lines = printed.lines().filter(|line| !line.starts_with(PROGRESS));
+        lines_match(&self.output, &Vec::from_iter(lines.map(single_spaces)))
+    }
+}
+
+impl File {
+    fn parse(lines: &[&str]) -> Option<Self> {
+        let title = lines.iter().take(2).find_map(|line| line.strip_prefix("# "))?;
+        let name = title.trim_end_matches(", continued");
+        (!name.contains(' ')).then(|| Self {
+            name: name.to_owned(),
+            text: lines.join("\n") + "\n",
+            is_continued: name != title,
+        })
+    }
+}
+
+/// Removes differences in the width of columns.
+fn single_spaces(line: &str) -> String {
+    line.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+fn line_matches(pattern: &str, line: &str) -> bool {
+    let Some((start, rest)) = pattern.split_once(ANY) else {
+        return pattern == line;
+    };
+    let ends = |tail: &str| {
+        (0..=tail.len())
+            .filter_map(|at| tail.get(at..))
+            .any(|end| line_matches(rest, end))
+    };
+    line.strip_prefix(start).is_some_and(ends)
+}
+
+fn lines_match(patterns: &[String], lines: &[String]) -> bool {
+    match (patterns, lines) {
+        ([any, rest @ ..], _) if any == ANY => (0..=lines.len()).any(|at| lines_match(rest, &lines[at..])),
+        ([pattern, patterns @ ..], [line, lines @ ..]) => {
+            line_matches(pattern, line) && lines_match(patterns, lines)
+        }
+        _ => patterns.is_empty() && lines.is_empty(),
+    }
+}
+
+#[test]
+fn a_page_says_what_each_command_prints() -> Result<()> {
+    let page = Page::parse("<!-- exit 2 -->\n```console\na# one\nx … z\n…\nb$ two\n```\n")?;
+    let [one, two] = Vec::from_iter(page.commands())[..] else {
+        bail!("not two commands");
+    };
+    ensure!(one.status == 2 && two.status == 0);
+    ensure!(one.shows("x  y z\nmore\n") && !one.shows("x y\nz\n"));
+    ensure!(two.shows("") && !two.shows("WARNING\n"));
+    ensure!(Page::parse("```console\na# one\n```\n```console\n$ two\n```\n").is_err());
+    Ok(())
+}

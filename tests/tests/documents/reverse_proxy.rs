@@ -1,0 +1,130 @@
+//! docs/guides/reverse-proxy.md: replicas on other hosts are replaced under load.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use weave_tests::lab::{Host, Plan, netns};
+use weave_tests::load;
+use weave_tests::process::{LIMIT, wait_for};
+
+use super::page::Page;
+use super::reader::follow;
+use super::scene::{Scene, THREE_HOSTS};
+
+/// Public address of the proxies' host.
+const FRONT: [u8; 4] = [198, 51, 1, 2];
+/// Proxies and their published ports.
+const PROXIES: [(&str, u16); 3] = [("nginx", 80), ("caddy", 8081), ("haproxy", 8082)];
+const CLIENTS_PER_PROXY: usize = 3;
+/// Pause between the requests of a client, which leaves processor time to other tests.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(30);
+
+/// State that all clients share.
+#[derive(Default)]
+struct Clients {
+    /// Pairs of a proxy's port and a replica that has answered through it.
+    answered: Mutex<BTreeSet<(u16, String)>>,
+    failures: Mutex<Vec<String>>,
+    is_done: AtomicBool,
+}
+
+impl Clients {
+    /// Sends requests until the test is done. None is repeated.
+    fn run(&self, host: &Host, proxy: &str, port: u16) {
+        while !self.is_done.load(Ordering::Relaxed) {
+            match get(host, port) {
+                Ok(replica) => {
+                    self.answered.lock().unwrap().insert((port, replica));
+                }
+                Err(error) => self.failures.lock().unwrap().push(format!("{proxy}: {error:#}")),
+            }
+            thread::sleep(REQUEST_INTERVAL);
+        }
+    }
+
+    /// Waits until every proxy has used a replica.
+    fn wait_served_by(&self, replica: &str) -> Result<()> {
+        for (proxy, port) in PROXIES {
+            let pair = (port, replica.to_owned());
+            wait_for(&format!("{proxy} to use {replica}"), LIMIT, || {
+                Ok(self.answered.lock().unwrap().contains(&pair).then_some(()))
+            })?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the host name of the replica that answers a request.
+fn get(host: &Host, port: u16) -> Result<String> {
+    let address = SocketAddr::from((FRONT, port));
+    netns::inside(host.netns(), || {
+        load::get(address, "/hostname", Duration::from_secs(30))
+    })
+}
+
+/// Returns the host names of the replicas, which are their short IDs.
+fn replicas(scene: &Scene<'_>) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for host in ["host2", "host3"] {
+        names.push(scene.host(host)?.sh("docker ps --quiet")?.trim().to_owned());
+    }
+    Ok(names)
+}
+
+fn replace_all(scene: &Scene<'_>, update: &Page, clients: &Clients) -> Result<()> {
+    let old = replicas(scene)?;
+    follow(scene, update)?;
+    for replica in replicas(scene)? {
+        ensure!(!old.contains(&replica), "{replica} was not replaced");
+        clients.wait_served_by(&replica)?;
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root, dpkg, Compose 2"]
+fn replicas_are_replaced_without_a_failed_request() {
+    Plan::mesh(3).test("rolling", |lab| {
+        let mut page = Page::read("docs/guides/reverse-proxy.md")?;
+        let update = page.take("Update without downtime")?;
+        let scene = Scene::boot(lab, &THREE_HOSTS)?;
+        scene.install_compose()?;
+        scene.prepare("reverse-proxy")?;
+        scene.create_cluster()?;
+        follow(&scene, &page)?;
+        let host = lab.host(1)?;
+        for replica in replicas(&scene)? {
+            for (proxy, port) in PROXIES {
+                wait_for(&format!("{proxy} to use {replica}"), LIMIT, || {
+                    Ok((get(host, port)? == replica).then_some(()))
+                })?;
+            }
+        }
+
+        let clients = &Clients::default();
+        let replaced = thread::scope(|scope| {
+            for (proxy, port) in PROXIES.repeat(CLIENTS_PER_PROXY) {
+                scope.spawn(move || clients.run(host, proxy, port));
+            }
+            let replaced = replace_all(&scene, &update, clients);
+            clients.is_done.store(true, Ordering::Relaxed);
+            replaced
+        });
+        let failures = clients.failures.lock().unwrap();
+        ensure!(
+            failures.is_empty(),
+            "{} requests failed: {:#?}\nreplacement: {replaced:?}\n{}",
+            failures.len(),
+            BTreeSet::from_iter(failures.iter()),
+            scene
+                .host("host1")?
+                .sh("cd /root/site; docker compose logs --tail 20 2>&1")?
+        );
+        replaced
+    });
+}

@@ -1,0 +1,151 @@
+//! What a page expects its reader to have: servers on the internet, with systemd, Docker and weave's package.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use weave_tests::compose::in_parallel;
+use weave_tests::lab::{Lab, Place, netns, repository, target_dir};
+use weave_tests::name_server::NameServer;
+use weave_tests::process::{self, Background, LIMIT, wait_for};
+use weave_tests::release::Release;
+use weave_tests::systemd::Systemd;
+
+use super::reader::Machines;
+
+/// Name and place of a host.
+pub(super) type Server = (&'static str, Place);
+
+pub(super) const TWO_HOSTS: [Server; 2] = [("host1", Place::Public), ("host2", Place::Public)];
+pub(super) const THREE_HOSTS: [Server; 3] = [TWO_HOSTS[0], TWO_HOSTS[1], ("host3", Place::Public)];
+/// Address of the internet's name server and web server.
+const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 51, 1, 1);
+const SCRIPTS: &str = "tests/tests/documents/scenes";
+
+/// Running hosts. What they write to their file systems ends with them.
+pub(super) struct Scene<'a> {
+    hosts: Vec<(&'static str, Systemd<'a>)>,
+    _name_server: NameServer,
+    _web_server: Background,
+}
+
+impl<'a> Scene<'a> {
+    /// Boots the hosts of a lab, and puts the package into root's home on each.
+    pub(super) fn boot(lab: &'a Lab, servers: &[Server]) -> Result<Self> {
+        let internet = lab.internet(&Vec::from_iter(servers.iter().map(|(_, place)| *place)))?;
+        let mut names = vec!["127.0.0.1 localhost".to_owned()];
+        for (host, (name, _)) in lab.hosts().iter().zip(servers) {
+            names.push(format!("{} {name} {name}.example.com", internet.address(host)));
+        }
+        let names = names.join("\n");
+        let hosts = in_parallel(lab.hosts().iter().zip(servers), |(host, (name, _))| {
+            let system = Systemd::boot_without_weave(host)?;
+            system.sh(&format!(
+                "hostname {name}; mount -t tmpfs -o mode=700 tmpfs /root; rm -f /etc/hosts /etc/resolv.conf
+                 echo '{names}' >/etc/hosts; echo nameserver {OUTSIDE} >/etc/resolv.conf"
+            ))?;
+            Ok((*name, system))
+        })?;
+        let records = |name: &str| match name {
+            "example.com" | "example.org" => vec![OUTSIDE],
+            _ => Vec::new(),
+        };
+        let mut httpd = Command::new("busybox");
+        httpd.args(["httpd", "-f", "-h"]).arg(repository().join(SCRIPTS));
+        netns::enter(&mut httpd, &internet.core())?;
+        let scene = Self {
+            hosts,
+            _name_server: NameServer::start(&internet.core(), OUTSIDE.into(), records)?,
+            _web_server: Background::start(&mut httpd)?,
+        };
+        let release = Release::make(lab.host(1)?, "deb", 1)?;
+        scene.copy(release.file(".deb")?, "/root")?;
+        Ok(scene)
+    }
+
+    pub(super) fn host(&self, name: &str) -> Result<&Systemd<'a>> {
+        let found = self.hosts.iter().find(|(own, _)| *own == name);
+        let (_, host) = found.with_context(|| format!("the test has no host {name}"))?;
+        Ok(host)
+    }
+
+    /// Copies a file into a directory of each host. A relative path begins at the repository.
+    pub(super) fn copy(&self, file: impl AsRef<Path>, directory: &str) -> Result<()> {
+        let file = repository().join(file);
+        let name = file.file_name().context("no file name")?;
+        for (_, host) in &self.hosts {
+            let directory = host.file(directory)?;
+            fs::create_dir_all(&directory)?;
+            fs::copy(&file, directory.join(name))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn install_compose(&self) -> Result<()> {
+        let program = target_dir().join("tools/compose/bin/docker-compose");
+        self.copy(program, "/usr/local/lib/docker/cli-plugins")
+    }
+
+    /// Gives the hosts Ansible, cloud-init, and SSH access to each other.
+    pub(super) fn install_provisioning_tools(&self) -> Result<()> {
+        let directory = tempfile::tempdir()?;
+        let key = directory.path().join("id_ed25519");
+        let mut keygen = Command::new("ssh-keygen");
+        keygen.args(["-t", "ed25519", "-N", "", "-f"]).arg(&key);
+        process::run(&mut keygen, LIMIT)?.ok()?;
+        self.copy(key, "/root/.ssh")?;
+        self.copy(target_dir().join("tools/provisioning.tar"), "/tmp")?;
+        self.prepare("provisioning")
+    }
+
+    /// Runs the script `scenes/NAME.sh` in root's home on each host, with the functions of `scenes/images.sh`.
+    pub(super) fn prepare(&self, name: &str) -> Result<()> {
+        let mut script = String::from("cd /root\n");
+        for name in ["images", name] {
+            script += &fs::read_to_string(repository().join(SCRIPTS).join(format!("{name}.sh")))?;
+        }
+        in_parallel(&self.hosts, |(_, host)| host.sh(&script)).map(drop)
+    }
+
+    /// Does what the tutorial does: installs weave, runs `init` on the first host, and `join` on the others.
+    pub(super) fn create_cluster(&self) -> Result<()> {
+        in_parallel(&self.hosts, |(_, host)| host.sh("dpkg -i /root/weave_*.deb"))?;
+        let ((_, admin), members) = self.hosts.split_first().context("no host")?;
+        admin.sh("weave init")?;
+        in_parallel(members, |(_, member)| {
+            let joined = member.run(&["sh", "-c", &admin.sh("weave invite")?])?;
+            // A busy machine may need longer than the command waits.
+            ensure!(
+                joined.success() || joined.stdout.contains("keeps trying"),
+                "{joined}"
+            );
+            Ok(())
+        })?;
+        for (name, host) in &self.hosts {
+            let others = self.names().into_iter().filter(|other| other != name);
+            for other in others {
+                let script = format!("weave ping {other}; docker network inspect weave");
+                wait_for("the cluster", LIMIT, || host.sh(&script).map(Some))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Machines for Scene<'_> {
+    fn names(&self) -> Vec<&str> {
+        self.hosts.iter().map(|(name, _)| *name).collect()
+    }
+
+    fn command(&self, name: &str, program: &str) -> Result<Command> {
+        let mut command = self.host(name)?.command(program)?;
+        command.envs([
+            ("HOME", "/root"),
+            ("LANG", "C.UTF-8"),
+            ("COMPOSE_PROGRESS", "plain"),
+        ]);
+        Ok(command)
+    }
+}
