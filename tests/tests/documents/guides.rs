@@ -1,7 +1,8 @@
-//! The tutorial and the guides, each with what it expects. Pages that leave a cluster as they found it share one.
+//! The tutorial and the guides, each with what it expects. Some share a cluster, to save time.
 
 use anyhow::{Result, ensure};
 use weave_tests::lab::{Place, Plan};
+use weave_tests::release::Release;
 
 use super::page::Page;
 use super::reader::{Machines as _, follow};
@@ -38,6 +39,24 @@ fn sandbox_and_troubleshooting() {
         let sandbox = follow(&scene, &Page::read("docs/guides/sandbox.md")?);
         let troubleshooting = follow(&scene, &Page::read("docs/guides/troubleshooting.md")?);
         sandbox.and(troubleshooting)
+    });
+}
+
+#[test]
+#[ignore = "needs root, dpkg"]
+fn backup_upgrade_and_monitoring() {
+    Plan::mesh(2).test("guide-backup", |lab| {
+        let scene = Scene::boot(lab, &TWO_HOSTS)?;
+        scene.prepare("docker")?;
+        scene.create_cluster()?;
+        let host = scene.host("host1")?;
+        host.sh("docker run -d --net=weave --name=web nginx")?;
+        follow(&scene, &Page::read("docs/guides/backup.md")?)?;
+        host.sh("rm /root/weave_*.deb")?;
+        let newer = Release::make(lab.host(1)?, "deb", 2)?;
+        scene.copy(newer.file(".deb")?, "/root")?;
+        follow(&scene, &Page::read("docs/guides/upgrading.md")?)?;
+        follow(&scene, &Page::read("docs/guides/monitoring.md")?)
     });
 }
 
