@@ -6,9 +6,12 @@
 mod addresses;
 mod allowed;
 mod api;
+mod api_version;
 mod attach;
+mod backup;
 mod bandwidth;
 mod boot;
+mod bugreport;
 mod chaos;
 mod cluster;
 mod cni;

@@ -6,7 +6,9 @@ extern crate weave_client;
 
 mod allocator;
 mod attach;
+mod backup;
 mod bridges;
+mod bugreport;
 mod cni;
 mod compose;
 mod dns_add;
@@ -82,8 +84,10 @@ static HAS_PRINTED: AtomicBool = AtomicBool::new(false);
 enum Command {
     Attach(attach::AttachArgs),
     AttachBridge(bridges::AttachBridgeArgs),
+    Backup(backup::BackupArgs),
     BridgeIp(bridges::BridgeIpArgs),
     BridgeType(bridges::BridgeTypeArgs),
+    Bugreport(bugreport::BugreportArgs),
     Cni(cni::CniArgs),
     Completion(generated::CompletionArgs),
     Compose(compose::ComposeArgs),
@@ -125,6 +129,7 @@ enum Command {
     Report(query::ReportArgs),
     Reset(reset::ResetArgs),
     Restart(launch::RestartArgs),
+    Restore(backup::RestoreArgs),
     Revoke(hosts::RevokeArgs),
     Rmpeer(targets::RmpeerArgs),
     Run(run::RunArgs),
@@ -334,6 +339,8 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Logs(args) => logs::logs(&args, env),
         Command::Options(args) => options::options(args, env),
         Command::Restart(args) => launch::restart(&args, env),
+        Command::Backup(args) => backup::backup(&args, env),
+        Command::Restore(args) => backup::restore(&args, env),
         Command::Stop(args) => block_on(stop::stop(&args, env)),
         Command::Reset(options) => block_on(reset::reset(&options, env)),
         Command::Status(options) => block_on(query::status(&options, env)),
@@ -370,6 +377,7 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Top(args) => block_on(inspect::top(args, env)),
         Command::Map(args) => block_on(inspect::map(args, env)),
         Command::Doctor(options) => block_on(doctor::doctor(&options, env)),
+        Command::Bugreport(args) => block_on(bugreport::bugreport(args, env)),
     }
 }
 

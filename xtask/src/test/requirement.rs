@@ -27,11 +27,13 @@ pub enum Requirement {
     LegacyIptables,
     MeshLibrary,
     Podman4,
+    Promtool,
+    ProvisioningTools,
     Schemathesis,
 }
 
 impl Requirement {
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 16] = [
         Self::Root,
         Self::Esp,
         Self::Netkit,
@@ -45,6 +47,8 @@ impl Requirement {
         Self::LegacyIptables,
         Self::MeshLibrary,
         Self::Podman4,
+        Self::Promtool,
+        Self::ProvisioningTools,
         Self::Schemathesis,
     ];
 
@@ -77,6 +81,8 @@ impl Requirement {
             Self::LegacyIptables => "iptables-legacy",
             Self::MeshLibrary => "Weave Net's mesh library",
             Self::Podman4 => "podman 4",
+            Self::Promtool => "promtool",
+            Self::ProvisioningTools => "provisioning tools",
             Self::Schemathesis => "schemathesis",
         }
     }
@@ -102,6 +108,7 @@ impl Requirement {
             Self::Helm => &built("kubernetes/helm"),
             Self::Cnitool => &built("tools/cnitool"),
             Self::Compose2 => &built(crate::docker::COMPOSE),
+            Self::ProvisioningTools => &built(crate::provisioning::ARCHIVE),
             Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
             // CRIU tests TCP repair on the loopback interface.
             Self::Criu => "ip link set lo up && criu check",
@@ -109,6 +116,7 @@ impl Requirement {
             Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
             Self::MeshLibrary => "go version && test -d /usr/share/gocode/src/github.com/weaveworks/mesh",
             Self::Podman4 => r"podman --version | grep 'version 4\.'",
+            Self::Promtool => "promtool --version",
         };
         format!("unshare --net sh -c {} >/dev/null 2>&1", quote(script))
     }
@@ -122,8 +130,11 @@ impl Requirement {
             Self::Schemathesis => "cargo xtask test, with access to PyPI",
             Self::Compose2 => "cargo xtask test, with micromamba installed",
             Self::Criu => "install a version that supports this kernel",
+            Self::Promtool => "install Prometheus",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",
-            Self::Cnitool | Self::Dpkg | Self::MeshLibrary | Self::Podman4 => "run the tests on Debian 12",
+            Self::Cnitool | Self::Dpkg | Self::MeshLibrary | Self::Podman4 | Self::ProvisioningTools => {
+                "run the tests on Debian 12"
+            }
         }
     }
 }

@@ -14,10 +14,13 @@ mod kubernetes;
 pub mod last_error;
 mod log_limit;
 mod logging;
+#[cfg(target_env = "gnu")]
+mod memory;
 mod option_warnings;
 pub mod options;
 mod peer_name;
 mod report;
+pub mod restore;
 pub mod saved_password;
 mod saver;
 pub mod standby;
