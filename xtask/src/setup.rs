@@ -41,7 +41,8 @@ pub const DOCKER: [(&str, &str); 4] = [
     ("busybox", "busybox-static"),
 ];
 /// Programs that single tests need.
-const TESTS: [(&str, &str); 17] = [
+const TESTS: [(&str, &str); 18] = [
+    ("git", "git"),
     ("chromium", "chromium"),
     ("firewalld", "firewalld"),
     ("/lib/systemd/systemd", "systemd"),
