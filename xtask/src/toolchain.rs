@@ -52,9 +52,7 @@ impl Compiler {
             });
         }
         let toolchains = [PINNED_RUSTC, "stable", "nightly"];
-        let rustup = toolchains
-            .iter()
-            .filter_map(|t| output_of("rustup", &["which", "--toolchain", t, "rustc"]));
+        let rustup = toolchains.into_iter().filter_map(installed_rustc);
         let candidates = rustup
             .chain(["rustc".to_owned(), "/usr/bin/rustc".to_owned()])
             .map(PathBuf::from);
@@ -134,6 +132,19 @@ impl Compiler {
             ),
         }
     }
+}
+
+/// Returns the path of a toolchain's compiler. By default, rustup would silently download a toolchain that is missing.
+fn installed_rustc(toolchain: &str) -> Option<String> {
+    let which = [
+        "RUSTUP_AUTO_INSTALL=0",
+        "rustup",
+        "which",
+        "--toolchain",
+        toolchain,
+        "rustc",
+    ];
+    output_of("env", &which)
 }
 
 fn parse_version(verbose: &str) -> Option<(String, String, u32)> {
