@@ -164,7 +164,9 @@ fn published_ports_judge_the_real_client() {
         check_closed(&guests[3].netns, &[&frontend])?;
         reach(site.outside.netns(), &frontend)?;
         site.wait_printed("flows db", &[&format!("{} db 80/tcp allowed", site.outside.address())])?;
-        site.wait_printed("flows --denied stranger", &["8080/tcp DENIED"])?;
+        for end in ["stranger", "db"] {
+            site.wait_printed(&format!("flows --denied {end}"), &["stranger db 80/tcp DENIED"])?;
+        }
         site.wait_printed("ls --json", &["8080->80/tcp"])?;
 
         apply(host, &[network_policy("db", "db", json!({}))])?;

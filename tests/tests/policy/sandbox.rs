@@ -84,6 +84,8 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
         site.launch()?;
         site.expect("box", &["new.example.com:443"], &["other.example:443"])?;
         lasting.request()?;
+        reach(&sandbox.netns, &format!("{SITE}:443"))?;
+        site.wait_printed("flows box", &["box example.org 443/tcp allowed"])?;
         ensure!(!site.dns.has_seen("secret"), "an unlisted name has left the host");
 
         apply(host, &[deny_egress("box", "db")])?;
@@ -220,6 +222,14 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
         site.expect("proxied", &["example.org:443"], &[])?;
         engine.sh("docker network create side && docker network connect side proxied")?;
         site.expect("proxied", &["example.org:443"], &["example.com:443"])?;
+
+        engine.sh("docker network create --subnet=198.18.1.0/24 --gateway=198.18.1.254 public")?;
+        let _neighbour = site.run("neighbour", "--net=public --ip=198.18.1.1")?;
+        let _wildcard = site.run("wildcard", "--net=weave --label=weave.egress=*.example.com:80")?;
+        engine.sh("docker network connect public wildcard")?;
+        site.expect("wildcard", &["outside.example.com:80"], &["many.example.com:80"])?;
+        engine.sh("weave-ctl network create second && docker network connect second wildcard")?;
+        site.wait_printed("policy list", &["Label weave.egress enforce 3"])?;
 
         engine.sh("docker rm -f late")?;
         wait_for("the end of the finding", LIMIT, || Ok((!engine.weave(&["doctor"])?.stdout.contains("weave.egress")).then_some(())))?;

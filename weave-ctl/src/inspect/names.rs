@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weave_api_types::v1::policy::CheckConnection;
 use weave_client::within;
-use weave_inspect::messages::{ClusterView, Container, Wanted};
+use weave_inspect::messages::{ClusterView, Container, Kind, Wanted};
 use weave_inspect::resolve::Unresolved;
 use weave_inspect::services::{Broken, Call};
 use weave_policy::workload::Port;
@@ -16,6 +16,9 @@ use crate::{Env, Failure, container, note};
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest number of pairs of replicas that are all checked.
 const MAX_PAIRS: usize = 256;
+/// Advice for a host that is named, but isn't on the weave network. Rules may treat each of its other addresses differently.
+pub(super) const USE_HOST_ADDRESS: &str =
+    "give one of the host's own addresses instead of its name; 'weave hosts' shows one";
 
 /// Parses `NAME[:PORT[/PROTOCOL]]`.
 pub(crate) fn destination(text: &str) -> Result<(String, Option<Port>), Failure> {
@@ -124,6 +127,12 @@ impl<'a> Resolver<'a> {
             Err(Unresolved::Ambiguous(names)) => bail!("{text} is ambiguous: write {}", names.join(" or ")),
         };
         if let Some(one) = found.iter().find(|one| one.addresses.is_empty()) {
+            if one.end.kind == Kind::Host {
+                bail!(
+                    "{} has no known address on the weave network: {USE_HOST_ADDRESS}.",
+                    one.end
+                );
+            }
             bail!("{} has no known address on the weave network.", one.end);
         }
         Ok(found)

@@ -13,6 +13,7 @@ use weave_api_types::v1::policy::{
     ProtocolPort, Rule, RuleAction, Side,
 };
 use weave_common::policy::{ICMP, ICMPV6, Verdict};
+use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
 use crate::Direction;
@@ -178,14 +179,22 @@ pub fn describe_applied(before: &World, document: &Document) -> AppliedDocument 
     }
 }
 
-/// Lists all documents. `facts` returns where a document comes from and how many packets it has denied,
-/// or `None` to hide the document.
-pub fn list(world: &World, facts: impl Fn(&Document) -> Option<(String, u64)>) -> Vec<ListedDocument> {
-    let containers: BTreeMap<_, _> = world
-        .holders
-        .values()
-        .map(|holder| ((holder.instance, &holder.workload.name), &holder.workload))
-        .collect();
+/// Lists all documents. `hosts` has the hosts of remote containers, by address. `facts` returns where a document comes from and
+/// how many packets it has denied, or `None` to hide the document.
+pub fn list(
+    world: &World,
+    hosts: &BTreeMap<IpAddr, PeerName>,
+    facts: impl Fn(&Document) -> Option<(String, u64)>,
+) -> Vec<ListedDocument> {
+    // A container has a holder on each of its networks, and its name is unique only on its host.
+    let mut containers = BTreeMap::new();
+    for (address, holder) in &world.holders {
+        let workload = &holder.workload;
+        containers.insert(
+            (hosts.get(address), &workload.namespace, &workload.name),
+            workload,
+        );
+    }
     let mut rows = Vec::new();
     // One row stands for the labels of all sandboxes.
     for document in world.documents.iter().chain(world.sandboxes.values().next()) {

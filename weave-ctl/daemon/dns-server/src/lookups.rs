@@ -75,7 +75,8 @@ impl State {
 }
 
 impl Lookups {
-    pub(crate) fn add(&self, client: IpAddr, resolved: Vec<Resolution>) {
+    /// Remembers the results of a lookup from an address.
+    pub fn add(&self, client: IpAddr, resolved: Vec<Resolution>) {
         let mut state = lock(&self.state);
         let client = state.client(client);
         client

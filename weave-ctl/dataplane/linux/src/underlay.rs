@@ -182,6 +182,26 @@ pub async fn is_local(nl: &Netlink, address: IpAddr) -> bool {
     matches!(route, Ok(Some(route)) if route.header.kind == RouteType::Local)
 }
 
+/// Returns whether packets to an address stay on this host: the kernel accepts them as its own, or they leave by one of the
+/// bridges with these names.
+pub async fn stays_on_host(nl: &Netlink, address: IpAddr, bridges: &BTreeSet<&str>) -> bool {
+    let Ok(Some(route)) = look_up(nl, "find a route", Flow::to(address)).await else {
+        return false;
+    };
+    if route.header.kind == RouteType::Local {
+        return true;
+    }
+    let mut device = None;
+    for attribute in route.attributes {
+        match attribute {
+            RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => return false,
+            RouteAttribute::Oif(index) => device = nl.link_by_index(index).await.ok().flatten(),
+            _ => {}
+        }
+    }
+    device.is_some_and(|device| bridges.contains(device.name.as_str()))
+}
+
 async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteMessage>, NetError> {
     /// `RTA_IP_PROTO`, `RTA_SPORT` and `RTA_DPORT` (Linux 4.17).
     const UDP_ATTRIBUTES: [u16; 3] = [27, 28, 29];

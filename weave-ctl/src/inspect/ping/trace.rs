@@ -264,8 +264,14 @@ impl<'a> Trace<'a> {
         if let Some(host) = hosts.iter().find(|host| host.addresses.is_empty()) {
             self.host_of(host)?;
             let what = format!("{} has no known address on the weave network", host.end);
-            let run = format!("run 'weave expose' on {}, or name a container instead", host.host);
-            return Err(Fault::new(Cause::NotTried, what, [run]));
+            let mut run = vec![format!(
+                "run 'weave expose' on {}, or name a container instead",
+                host.host
+            )];
+            if client.end.kind != Kind::Host {
+                run.insert(0, names::USE_HOST_ADDRESS.to_owned());
+            }
+            return Err(Fault::new(Cause::NotTried, what, run));
         }
         // The kernel of a host forwards without its daemon, so only lost packets show that it is down.
         let last = server.map(|one| self.host_of(one)).transpose();

@@ -85,7 +85,7 @@ pub(super) async fn list(host: Arc<Host>, _: ListPolicies) -> Result<PolicyList,
         let packets = denied.get(document.id.to_string().as_str());
         Some((source, packets.copied().unwrap_or(0)))
     };
-    let documents = block_in_place(|| explain::list(&view.world, facts));
+    let documents = block_in_place(|| explain::list(&view.world, &view.hosts, facts));
     let failure = report
         .failure
         .map(|why| format!("this host cannot enforce network policy: {why}"));

@@ -15,11 +15,14 @@ use weave_policy::world::World;
 
 use super::{Kernel, State, connections};
 
-/// Removes the outside names that lead to this host. A route of the type `local` gives it addresses that no interface has.
-pub async fn without_this_host(nl: &Netlink, resolved: &[Resolution]) -> Vec<Resolution> {
+/// Removes the outside names that lead to this host or to a neighbour on Docker's bridges. Only the routes tell: one of the type
+/// `local` gives the host addresses that no interface has, and a bridge can have a public subnet.
+pub async fn without_this_host(nl: &Netlink, world: &World, resolved: &[Resolution]) -> Vec<Resolution> {
+    let secondary = world.ports.values().flat_map(|port| &port.secondary);
+    let bridges = BTreeSet::from_iter(secondary.filter_map(|port| port.bridge.as_deref()));
     let mut kept = Vec::new();
     for resolution in resolved {
-        if resolution.is_local || !underlay::is_local(nl, resolution.address).await {
+        if resolution.is_local || !underlay::stays_on_host(nl, resolution.address, &bridges).await {
             kept.push(resolution.clone());
         }
     }
@@ -60,7 +63,7 @@ impl State {
             .filter(|ifindex| enforcer.names.is_almost_full(*ifindex))
             .collect();
         sweep(nl, enforcer, rules, full).await?;
-        let resolved = without_this_host(nl, &opening.resolved).await;
+        let resolved = without_this_host(nl, &self.world, &opening.resolved).await;
         for ifindex in ports {
             enforcer.names.add(rules, ifindex, &resolved, opening.ttl)?;
         }
@@ -114,6 +117,11 @@ impl State {
                 }
             }
             resolved.retain(|one| rules.has(&one.name));
+            if is_new && let Some(own) = world.ports[ifindex].addresses.first() {
+                // After a restart only the kernel knows these names, and flows need them too.
+                let outside = resolved.iter().filter(|one| !one.is_local);
+                dns.lookups().add(*own, outside.cloned().collect());
+            }
             enforcer.names.add(
                 (world, tables),
                 *ifindex,

@@ -81,7 +81,7 @@ impl Inspector {
 
         let kernel = self.0.host.policy();
         kernel.add_resolutions(&mut world).await;
-        for resolution in &without_this_host(self.0.host.netlink(), &lookup.resolutions).await {
+        for resolution in &without_this_host(self.0.host.netlink(), &world, &lookup.resolutions).await {
             world.assume_resolution(source, resolution);
         }
         let question = (request.from.as_str(), target.as_str(), port);

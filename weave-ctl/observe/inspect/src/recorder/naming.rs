@@ -123,17 +123,27 @@ impl Naming<'_> {
             None if counted.is_denied() && !counted.names.is_empty() => (Some(EXPIRED.to_owned()), None),
             None => (counted.is_denied().then(|| NO_RULE.to_owned()), None),
         };
-        let (from, to) = if counted.is_at_client() {
+        let (from, mut to) = if counted.is_at_client() {
             (local, remote)
         } else {
             (remote, local)
         };
+        let mut port = counted.port();
+        // The server's port sees nothing of a client that is dropped in front of it.
+        if is_dropped
+            && !counted.is_denied()
+            && let Some((server, target)) = world.published_at(counted.remote(), port)
+            && let Some(workload) = world.workload(server)
+        {
+            to = End::of(workload);
+            port = target;
+        }
         FlowAggregate {
             is_counted_by_pods: to.kind == Kind::Service
                 && world.is_service_of_pods(counted.remote(), counted.port()),
             from,
             to,
-            port: counted.port(),
+            port,
             denied: counted.is_denied() || is_dropped,
             at_client: counted.is_at_client(),
             connections: counted.counts.connections,
