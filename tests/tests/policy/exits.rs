@@ -188,6 +188,40 @@ fn published_ports_judge_the_real_client() {
     });
 }
 
+/// Checks that `job` is kept from a `db` whose port Docker chooses, although the daemon of `other` stalls before it learns the port.
+fn check_chosen_port(site: &Site<'_>, other: &Engine<'_>) -> anyhow::Result<()> {
+    let daemon = other.host().reported_pid()?;
+    let runtime = engine::directory(other.host())?.join("runtime");
+    let script = fs::read_to_string(&runtime)?;
+    let stall = format!("case \" $* \" in *' start '*) kill -STOP {daemon} ;; esac; exec runc");
+    fs::write(&runtime, script.replace("exec runc", &stall))?;
+    other.run_with(
+        "box",
+        &[
+            "--name=chosen",
+            "--label=app=db",
+            "--net=weave",
+            "--publish=8090-8091:80",
+        ],
+    )?;
+    fs::write(&runtime, &script)?;
+    let _server = Server::start(&other.netns_of("chosen")?, 80, "server")?;
+    let binding = other.sh("docker port chosen 80 | head -1")?;
+    let port = binding.trim().rsplit(':').next().unwrap_or_default();
+    let frontend = format!("{}:{port}", other.host().address());
+    reach(&site.engine.netns_of("web")?, &frontend)?;
+    check_closed(&site.engine.netns_of("job")?, &[&frontend])?;
+
+    other.sh(&format!("kill -CONT {daemon}"))?;
+    let _on_host = Server::start(other.host().netns(), 8099, "server")?;
+    site.expect(
+        "job",
+        &[&format!("{}:8099", other.host().address())],
+        &[&frontend],
+    )?;
+    other.sh("docker rm -f chosen").map(drop)
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_denial_holds_at_a_port_that_another_host_publishes() {
@@ -208,6 +242,7 @@ fn a_denial_holds_at_a_port_that_another_host_publishes() {
         site.expect("web", &[&frontend], &[])?;
         site.expect("job", &[], &[&frontend])?;
         site.wait_printed("flows --denied job", &["8080/tcp DENIED"])?;
+        check_chosen_port(&site, &other)?;
 
         let mut denial = deny_egress("db", "web");
         let from = denial["spec"]["egress"][0]["to"].take();

@@ -702,9 +702,13 @@ impl Policy {
             world.set_holder(&addresses, holder.as_ref());
             world.set_unfiltered(&addresses, &self.others.unfiltered(&port.info));
             if let Some((endpoint, address)) = port.endpoint.as_ref().zip(addresses.first()) {
+                let bound = endpoint
+                    .published
+                    .iter()
+                    .filter(|published| !published.is_pending());
                 world
                     .published
-                    .extend(endpoint.published.iter().map(|published| (*published, *address)));
+                    .extend(bound.map(|published| (*published, *address)));
             }
             let local = LocalPort {
                 workload: holder.map(|holder| holder.workload),

@@ -4,6 +4,7 @@
 //! IPv6 clients end at `docker-proxy` instead, which connects again as the host. They are judged before they reach it.
 //!
 //! A container on another host arrives with the address of that host. So its own host applies the denials of the tier `Admin`.
+//! Docker tells a port that it has chosen only after the server has started. Until then, denials hold for all ports of that host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -29,6 +30,17 @@ pub struct PublishedPort {
     pub frontend: SocketAddr,
     /// Port in the container.
     pub target: Port,
+}
+
+impl PublishedPort {
+    /// Port number of [`Self::frontend`] while Docker has yet to choose one.
+    pub const PENDING: u16 = 0;
+
+    /// Returns whether any port of the host may turn out to be this one.
+    #[must_use]
+    pub fn is_pending(&self) -> bool {
+        self.frontend.port() == Self::PENDING
+    }
 }
 
 /// Returns the ports of one container that concern other hosts.
@@ -80,12 +92,17 @@ impl World {
     pub(crate) fn denial_elsewhere(
         &self,
         client: IpAddr,
-        frontend: (IpAddr, Port),
+        (host, port): (IpAddr, Port),
     ) -> Option<(Direction, IpAddr, Port)> {
         self.workload(client)?;
-        self.published_elsewhere
-            .get(&frontend)?
-            .iter()
+        let pending = Port {
+            number: PublishedPort::PENDING,
+            ..port
+        };
+        [port, pending]
+            .into_iter()
+            .filter_map(|port| self.published_elsewhere.get(&(host, port)))
+            .flatten()
             .find_map(|&(server, port)| {
                 let mut directions = Direction::BOTH.into_iter();
                 let direction =
@@ -129,12 +146,22 @@ impl World {
 /// Returns the chain of an `inet` table that closes published ports of other hosts to local containers; `None` if all are open.
 #[must_use]
 pub fn chain_for_other_hosts(world: &World) -> Option<String> {
-    let mut closed = BTreeMap::<_, Vec<String>>::new();
+    // Elements of sets, by the expression that each set is matched with.
+    let mut closed = BTreeMap::<String, Vec<String>>::new();
     for &client in world.ports.values().flat_map(|port| &port.addresses) {
         for &(host, port) in world.published_elsewhere.keys() {
             if host.is_ipv4() == client.is_ipv4() && world.denial_elsewhere(client, (host, port)).is_some() {
-                let element = format!("{client} . {host} . {} . {}", port.protocol, port.number);
-                closed.entry(family(client.into())).or_default().push(element);
+                let ip = family(client.into());
+                let mut expression = format!("{ip} saddr . {ip} daddr . meta l4proto");
+                let mut element = format!("{client} . {host} . {}", port.protocol);
+                if port.number == PublishedPort::PENDING {
+                    // Older connections lead to other servers.
+                    expression.insert_str(0, "ct state new ");
+                } else {
+                    expression += " . th dport";
+                    let _ = write!(element, " . {}", port.number);
+                }
+                closed.entry(expression).or_default().push(element);
             }
         }
     }
@@ -142,12 +169,8 @@ pub fn chain_for_other_hosts(world: &World) -> Option<String> {
         return None;
     }
     let mut text = "chain other_hosts {\ntype filter hook forward priority 10; policy accept;\nct direction reply accept\n".to_owned();
-    for (ip, elements) in closed {
-        let elements = elements.join(", ");
-        let _ = writeln!(
-            text,
-            "{ip} saddr . {ip} daddr . meta l4proto . th dport {{ {elements} }} counter drop"
-        );
+    for (expression, elements) in closed {
+        let _ = writeln!(text, "{expression} {{ {} }} counter drop", elements.join(", "));
     }
     Some(text + "}\n")
 }

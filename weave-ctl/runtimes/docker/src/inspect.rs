@@ -206,6 +206,7 @@ struct Config {
     stop_timeout: Option<i64>,
     env: Option<Vec<String>>,
     labels: Option<BTreeMap<String, String>>,
+    exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
     /// Old images have a single string.
     entrypoint: Option<StringOrList>,
 }
@@ -225,6 +226,7 @@ struct HostConfig {
     dns: Option<Vec<String>>,
     network_mode: Option<String>,
     port_bindings: Option<PortMap>,
+    publish_all_ports: bool,
 }
 
 #[derive(Deserialize, Default)]
@@ -252,10 +254,8 @@ impl PortMap {
         let mut all = Vec::new();
         for (target, bindings) in &self.0 {
             for binding in bindings.iter().flatten() {
-                let (Ok(target), Ok(number @ 1..)) = (target.parse(), binding.host_port.parse::<u16>())
-                else {
-                    continue;
-                };
+                let Ok(target) = target.parse() else { continue };
+                let number = binding.host_port.parse().unwrap_or(PublishedPort::PENDING);
                 let addresses: Vec<IpAddr> = match binding.host_ip.parse() {
                     Ok(address) => vec![address],
                     Err(_) => vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
@@ -307,9 +307,16 @@ impl From<InspectResponse> for DockerContainer {
         let networks = wire.network_settings.networks.into_iter().flatten();
         // The rules of a starting container must be ready before its ports are bound.
         let ports = if wire.state.running && !wire.state.restarting {
-            wire.network_settings.ports
+            wire.network_settings.ports.unwrap_or_default()
         } else {
-            wire.host_config.port_bindings
+            let mut ports = wire.host_config.port_bindings.unwrap_or_default();
+            if wire.host_config.publish_all_ports {
+                for target in wire.config.exposed_ports.unwrap_or_default().into_keys() {
+                    let chosen_by_docker = Some(vec![PortBinding::default()]);
+                    ports.0.entry(target).or_insert(chosen_by_docker);
+                }
+            }
+            ports
         };
         let health = wire.state.health.unwrap_or_default().status;
         let stop_signal = wire.config.stop_signal.as_ref().and_then(signal_number);
@@ -318,7 +325,7 @@ impl From<InspectResponse> for DockerContainer {
             name: wire.name.trim_start_matches('/').to_owned(),
             labels: wire.config.labels.unwrap_or_default(),
             image_id: wire.image,
-            published: ports.unwrap_or_default().published(),
+            published: ports.published(),
             image: None,
             running: wire.state.running && !wire.state.restarting,
             is_unready: wire.state.paused || matches!(health.as_str(), "starting" | "unhealthy"),
