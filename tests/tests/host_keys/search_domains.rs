@@ -72,7 +72,13 @@ fn a_member_hides_no_outside_name_through_a_search_list() {
             }
         }
         wait_resolved(&engine, "sandbox", "example.dev", OUTSIDE)?;
-admin.weave(&["grant", "h2", "--domain", "intranet"])?.ok()?;
+        let found = engine.sh("docker exec sandbox busybox nslookup example.dev.weave.local. || true")?;
+        ensure!(!found.contains(&own[0].to_string()), "{found}");
+        let verdict = engine.sh("weave-ctl policy check sandbox example.dev.:80")?;
+        ensure!(verdict.contains(&OUTSIDE.to_string()), "{verdict}");
+        let verdict = engine.sh("weave-ctl policy check plugin example.dev:80 2>&1")?;
+        ensure!(verdict.contains("write 'example.dev.'"), "{verdict}");
+        admin.weave(&["grant", "h2", "--domain", "intranet"])?.ok()?;
         wait_resolved(&engine, "plugin", "intranet", own[2])
     });
 }

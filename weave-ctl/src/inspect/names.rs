@@ -45,6 +45,13 @@ pub(super) async fn canonical(text: &str, view: &ClusterView, env: &Env) -> Stri
     address.map_or_else(|| text.to_owned(), |address| address.ip().to_string())
 }
 
+/// Tells the user if programs may not find a server under the name that a command has been given.
+pub(super) fn note_caveat(view: &ClusterView, text: &str, server: Option<&Container>) {
+    if let Some(caveat) = server.and_then(|server| view.lookup_caveat(text, server)) {
+        note(&format!("NOTE: {caveat}"));
+    }
+}
+
 /// Returns the error for a name that selects nothing.
 pub(super) fn unknown(name: &str) -> Failure {
     failure!("No container, service, namespace or host is called {name}. See 'weave ls' and 'weave hosts'.")
@@ -100,6 +107,9 @@ impl<'a> Resolver<'a> {
             }
         }
         let servers = self.resolve(&to, near).await?;
+        if let Some(Ok(view)) = &self.view {
+            note_caveat(view, &to, servers.first().filter(|one| !one.addresses.is_empty()));
+        }
         let ends = pairs(&clients, &servers).into_iter();
         Ok(ends
             .map(|(client, server)| connection((from, client), (&to, server), port))

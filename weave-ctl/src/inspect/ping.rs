@@ -11,7 +11,7 @@ use weave_inspect::messages::{ContainerState, Wanted};
 use weave_policy::workload::Port;
 
 use self::fault::Cause;
-use self::trace::{Attempt, ECHO, LaterView, Trace, UDP};
+use self::trace::{Attempt, ECHO, LaterView, Pair, Trace, UDP};
 use super::{names, query_cluster, wrapped};
 use crate::terminal::{Format, Terminal};
 use crate::{Env, Failure, Outcome, out};
@@ -105,6 +105,7 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     let later = LaterView::default();
     let pairs = Trace::new(&client, &view, &later).pairs(&from, &to, port);
     if let Ok(pairs) = &pairs {
+        names::note_caveat(&view, &to, pairs.first().and_then(Pair::server));
         view = idle::open_paths(&client, view, wanted, pairs).await?;
     }
     let trace = Trace::new(&client, &view, &later);

@@ -40,9 +40,9 @@ impl Shared {
             asker,
         };
         let name = name.trim_end_matches('.').to_ascii_lowercase();
-        let qualified = format!("{name}.{}", wire::text(&self.local.domain));
         let mut all = Vec::new();
-        for name in [name, qualified] {
+        // A name with a dot is not also tried in the local domain, where a member's project `dev` can have an `example.dev`.
+        for name in self.egress.spellings(name) {
             let Some(encoded) = zone::wire(&name) else {
                 continue;
             };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weave_types::hostname::strip_domain;
+use weave_types::hostname::{Hostname, strip_domain};
 
 use crate::messages::{ClusterView, Container, End, Kind};
 
@@ -80,6 +80,36 @@ impl ClusterView {
         strip_domain(text, &self.domain).unwrap_or(text.trim_end_matches('.'))
     }
 
+    /// Returns whether a name has several labels, and is not in the local domain.
+    fn looks_outside(&self, text: &str) -> bool {
+        let is_name = text.parse::<Hostname>().is_ok() && text.parse::<IpAddr>().is_err();
+        is_name && text.trim_end_matches('.').contains('.') && strip_domain(text, &self.domain).is_none()
+    }
+
+    /// Returns a note if a command takes `text` for `server`, but a program's lookup of it may not.
+    #[must_use]
+    pub fn lookup_caveat(&self, text: &str, server: &Container) -> Option<String> {
+        let End { kind, name, .. } = &server.end;
+        if *kind != Kind::Container || self.kubernetes.is_some() || text == name {
+            return None;
+        }
+        if self.looks_outside(text) {
+            return Some(format!(
+                "{text} stands for {} here. To test the outside name, write '{text}.'",
+                server.end
+            ));
+        }
+        let has_label = |own: &String| own.split('.').next() == Some(text);
+        let example = server.dns_names.first()?;
+        let is_only_service = text == server.end.service && !server.dns_names.iter().any(has_label);
+        is_only_service.then(|| {
+            format!(
+                "programs can't look up {text}: they find {} as {example}",
+                server.end
+            )
+        })
+    }
+
     /// Finds a host by nickname, peer name or weave address, optionally after `host:`. It is described like a container,
     /// of [`Kind::Host`].
     #[must_use]
@@ -133,6 +163,10 @@ impl ClusterView {
     /// # Errors
     /// Fails if nothing has the name, or if it remains ambiguous.
     pub fn resolve(&self, text: &str, near: Option<&str>) -> Result<Vec<Container>, Unresolved> {
+        // As for a resolver, a final dot rules out the local domain.
+        if text.ends_with('.') && self.looks_outside(text) {
+            return Err(Unresolved::Unknown);
+        }
         let name = self.without_domain(text);
         let mut found = Vec::from_iter(self.containers().filter(|one| one.is_called(name)));
         if found.is_empty() {

@@ -45,6 +45,10 @@ pub(super) struct Pair {
 }
 
 impl Pair {
+    pub(super) fn server(&self) -> Option<&Container> {
+        self.server.as_ref()
+    }
+
     /// Returns the names of the client's host and the server's.
     pub(super) fn hosts(&self) -> Option<[&str; 2]> {
         Some([&self.client.host, &self.server.as_ref()?.host])
