@@ -242,10 +242,21 @@ pub(crate) async fn suggest(args: SuggestArgs, env: &Env) -> Outcome {
         all.any(|one| one.from.kind != Kind::Container && one.to == **server && one.port.number == *port)
     };
     let published = view.hosts.iter().flat_map(|host| &host.published);
-    exported.extend(published.filter_map(server).filter(is_used));
+    let (used, unused): (Vec<_>, Vec<_>) = published.filter_map(server).partition(is_used);
+    exported.extend(used);
     let mut found = weave_inspect::suggest::suggest(&subjects, &running, &aggregates, &exported)
         .map_err(Failure::error)?;
-    found.warnings.extend(untranslated);
+    let untranslated = untranslated.into_iter().filter(|(client, _)| is_wanted(&client));
+    found.warnings.extend(untranslated.map(|(_, warning)| warning));
+    for (end, port) in unused {
+        let is_open = exported
+            .iter()
+            .any(|(other, number)| other.folded() == end.folded() && *number == port);
+        if subjects.contains(&end) && !is_open {
+            let end = end.folded();
+            found.warnings.insert(format!("port {port} of {end} is published, but no outside client has used it, so it is closed to them"));
+        }
+    }
     for end in skipped.into_iter().map(End::folded) {
         let warning = format!("{end} gets no policy, because its host reported no flows");
         found.warnings.insert(warning);

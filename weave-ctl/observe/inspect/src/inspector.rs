@@ -328,8 +328,11 @@ impl Inspector {
             return Ok(Outcome::Checked(Box::new(self.check_here(world, request).await?)));
         }
         let outcome = probe::run(self.0.host.netlink(), &world, probe.clone(), asker).await;
-        if let (Test::Send { to, port }, Some(ifindex)) = (probe.test, world.port_of(probe.address)) {
-            let _ = self.0.recorder.send(Query::Probed(ifindex, to, port)).await;
+        if let Test::Send { to, port } = probe.test {
+            let sender = world
+                .port_of(probe.address)
+                .map_or(Sender::Host(probe.address), Sender::Port);
+            let _ = self.0.recorder.send(Query::Probed(sender, to, port)).await;
         }
         outcome
     }

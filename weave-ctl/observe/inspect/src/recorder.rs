@@ -41,15 +41,25 @@ const UNNAMED: (Duration, usize) = (Duration::from_secs(8), 4096);
 pub(crate) enum Query {
     /// Completes the description of this host with its aggregates.
     Aggregates(Wanted, Box<Host>, oneshot::Sender<Host>),
-    /// `weave ping` has connected from the port with this interface index.
-    Probed(u32, IpAddr, Port),
+    /// `weave ping` has connected to an address and port.
+    Probed(Sender, IpAddr, Port),
+}
+
+/// Origin of a probe.
+#[derive(Clone, Copy)]
+pub(crate) enum Sender {
+    /// The container behind the port with this interface index.
+    Port(u32),
+    /// This host, from one of its addresses.
+    Host(IpAddr),
 }
 
 /// Counts without names.
 struct Counted {
     key: AggregateKey,
     counts: AggregateCounts,
-    is_probe: bool,
+    /// Sender, if `weave ping` has made the connection.
+    probe: Option<Sender>,
     /// Whether the remote end is the target of a `weave service`, which the port has not judged.
     is_forwarded: bool,
     /// Whether it consists of DNS queries that this host would send if the container had egress rules.
@@ -64,7 +74,7 @@ impl Counted {
         Self {
             key,
             counts,
-            is_probe: false,
+            probe: None,
             is_forwarded: false,
             is_forwarded_query: false,
             names: Vec::new(),
@@ -145,7 +155,11 @@ impl<'a> Recorder<'a> {
             let at = Instant::now();
             match query {
                 Some(Query::Aggregates(Wanted { watch: true, .. }, ..)) => watched_until = at + WATCH,
-                Some(Query::Probed(ifindex, to, Port { protocol, number })) => {
+                Some(Query::Probed(sender, to, Port { protocol, number })) => {
+                    let ifindex = match sender {
+                        Sender::Port(ifindex) => ifindex,
+                        Sender::Host(_) => 0,
+                    };
                     let key = AggregateKey {
                         remote: host_ip(to),
                         ifindex,
@@ -154,7 +168,7 @@ impl<'a> Recorder<'a> {
                         flags: AggregateKey::OUTBOUND,
                     };
                     self.unnamed.push(Counted {
-                        is_probe: true,
+                        probe: Some(sender),
                         ..Counted::new(key, AggregateCounts::default())
                     });
                 }

@@ -111,18 +111,20 @@ impl ClusterView {
         Ok(backends)
     }
 
-    /// Returns the aggregates with the ends that network policy judges, and a warning for each call that it cannot follow. A
+    /// Returns the aggregates with the ends that network policy judges, and a warning for each call that it cannot follow, with the caller. A
     /// call to a Service counts as one to each of its backends, since the next one may go to any.
     #[must_use]
-    pub fn judged(&self) -> (Vec<FlowAggregate>, BTreeSet<String>) {
+    pub fn judged(&self) -> (Vec<FlowAggregate>, BTreeSet<(End, String)>) {
         let mut warnings = BTreeSet::new();
         let Some(directory) = &self.kubernetes else {
             return (self.merged(), warnings);
         };
         let mut direct = Vec::new();
         let mut translated = BTreeMap::new();
-        for mut aggregate in self.merged() {
-            if aggregate.from.kind == Kind::Outside {
+        let merged = self.merged();
+        for mut aggregate in merged.iter().cloned() {
+            if aggregate.from.kind == Kind::Outside || self.may_be_masqueraded(directory, &aggregate, &merged)
+            {
                 aggregate.from = node_or_address(directory, aggregate.from);
             }
             let Some(backends) = backends(directory, &aggregate) else {
@@ -132,16 +134,19 @@ impl ClusterView {
                 continue;
             };
             if backends.is_empty() && aggregate.answered {
-                warnings.insert(format!(
-                    "{aggregate} may not be allowed: the Service has no ready endpoint now"
-                ));
+                let warning =
+                    format!("{aggregate} may not be allowed: the Service has no ready endpoint now");
+                warnings.insert((aggregate.from.clone(), warning));
             }
             for backend in backends {
                 let one = self.redirected(directory, &aggregate, backend);
                 if is_own_backend(directory, &aggregate, &one.to) {
                     translated.insert((one.key(), aggregate.key()), one);
                 } else {
-                    warnings.insert(format!("{aggregate} leads into another namespace, where only the pods that have answered it are allowed"));
+                    let warning = format!(
+                        "{aggregate} leads into another namespace, where only the pods that have answered it are allowed"
+                    );
+                    warnings.insert((aggregate.from.clone(), warning));
                 }
             }
         }
@@ -158,6 +163,38 @@ impl ClusterView {
         }
         direct.extend(translated.into_values());
         (direct, warnings)
+    }
+
+    /// Returns whether connections from a pod's own node may be those of outside clients of a NodePort, which need a rule. They
+    /// look like the node's own. The calls of pods to that port look the same, but are known from their other end.
+    fn may_be_masqueraded(
+        &self,
+        directory: &Directory,
+        aggregate: &FlowAggregate,
+        all: &[FlowAggregate],
+    ) -> bool {
+        if aggregate.from.kind != Kind::Host {
+            return false;
+        }
+        let is_server = |backend: &SocketAddr| {
+            backend.port() == aggregate.port.number
+                && self
+                    .holder(backend.ip())
+                    .is_some_and(|pod| pod.end == aggregate.to)
+        };
+        let leads_there = |one: &NodePort| {
+            !one.is_local
+                && one.port.protocol == aggregate.port.protocol
+                && one.backends.iter().any(is_server)
+        };
+        if !directory.node_ports.iter().any(leads_there) {
+            return false;
+        }
+        let calls = all
+            .iter()
+            .filter(|call| call.answered && node_port(directory, call).is_some_and(leads_there));
+        let by_pods = calls.map(|call| call.connections).fold(0, u64::saturating_add);
+        aggregate.connections > by_pods
     }
 
     /// Returns the connections that another node opens for a client of its NodePort. A backend on that node counts them as
@@ -425,7 +462,40 @@ mod tests {
         ];
         assert_eq!(Vec::from_iter(judged.iter().map(ToString::to_string)), expected);
         assert_eq!(judged[0].from.address, Some([192, 0, 2, 1].into()));
-        assert!(warnings.first().unwrap().contains("Service shop/idle"));
+        assert!(warnings.first().unwrap().1.contains("Service shop/idle"));
+    }
+
+    #[test]
+    fn a_node_needs_a_rule_for_the_outside_clients_of_its_node_port() {
+        let host = End {
+            address: Some([10, 32, 0, 9].into()),
+            ..End::named(Kind::Host, &"h1")
+        };
+        let from_host = |number| FlowAggregate {
+            from: host.clone(),
+            ..aggregate("", "web-1", number)
+        };
+        let by_pod = FlowAggregate {
+            to: host.clone(),
+            at_client: true,
+            ..aggregate("client", "", 30000)
+        };
+        let has_rule_for_node = |aggregates| {
+            let mut view = cluster(aggregates);
+            view.kubernetes.as_mut().unwrap().node_ports.push(NodePort {
+                addresses: None,
+                port: tcp(30000),
+                backends: vec![([10, 32, 0, 1], 8080).into()],
+                unready: Vec::new(),
+                is_local: false,
+                namespace: "shop".to_owned(),
+                is_manual: false,
+            });
+            view.judged().0.iter().any(|one| one.from.kind == Kind::Node)
+        };
+        assert!(has_rule_for_node(vec![from_host(8080)]));
+        assert!(!has_rule_for_node(vec![from_host(9090)]));
+        assert!(!has_rule_for_node(vec![from_host(8080), by_pod]));
     }
 
     #[test]

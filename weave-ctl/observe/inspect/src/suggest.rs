@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::json;
 use weave_common::policy::TCP;
-use weave_policy::domains::{Resolution, is_metadata};
+use weave_policy::domains::{Resolution, is_metadata, is_public};
 use weave_policy::workload::{Labels, Port, Workload, has_ports, protocol_name};
 use weave_policy::world::{Holder, World};
 use weave_policy::{PolicyError, yaml};
@@ -123,7 +123,8 @@ fn write(
         }
     }
     let mut covered = Vec::new();
-    let mut unanswered = BTreeMap::<End, BTreeSet<String>>::new();
+    // Traffic that is no evidence of need. Another replica, or a call through a Service, may still give it a rule.
+    let mut unproven = Vec::new();
     for aggregate in aggregates.iter().filter(|aggregate| !aggregate.denied) {
         let mut is_covered = false;
         let what = format!(
@@ -145,15 +146,10 @@ fn write(
                 Kind::Outside if direction == 1 && other.address.is_none() => Some(format!(
                     "the DNS server {other} gets no rule, because WeaveDNS asks it for containers with egress rules"
                 )),
-                _ if aggregate.is_only_probed() => {
-                    Some(format!("{what} is not allowed: only 'weave ping' has used it"))
-                }
-                _ if has_ports(aggregate.port.protocol) && !aggregate.answered => {
-                    let server = format!("{} {}", aggregate.to.folded(), aggregate.port);
-                    unanswered
-                        .entry(aggregate.from.folded())
-                        .or_default()
-                        .insert(server);
+                _ if aggregate.is_only_probed()
+                    || has_ports(aggregate.port.protocol) && !aggregate.answered =>
+                {
+                    unproven.push(aggregate);
                     None
                 }
                 Kind::Domain if other.is_public_domain() && has_ports(aggregate.port.protocol) => {
@@ -210,6 +206,12 @@ fn write(
                         Kind::Host | Kind::Node => Some(format!(
                             "{what} is allowed by the address of {other}: if other machines may take its place, widen that ipBlock to their subnet"
                         )),
+                        Kind::Outside if direction == 1 && other.address.is_some_and(is_public) => {
+                            Some(format!(
+                                "{what} is allowed by its address, because weave has seen no lookup of it. If the client \
+                             resolved a name before weave started, restart the client and repeat this command"
+                            ))
+                        }
                         _ => Some(format!(
                             "{} talks with addresses of no known container: check its ipBlocks",
                             own.folded()
@@ -221,12 +223,7 @@ fn write(
         }
         covered.extend(is_covered.then_some(aggregate));
     }
-    for (client, servers) in unanswered {
-        result.warnings.insert(format!(
-            "{client} got no answer from {}, so that is not allowed; traffic in one direction, such as logs over UDP, needs a rule of your own",
-            some_of(servers)
-        ));
-    }
+    result.warnings.extend(left_out(&unproven, &covered));
     let peers = covered
         .iter()
         .flat_map(|aggregate| [&aggregate.from, &aggregate.to]);
@@ -261,6 +258,38 @@ fn write(
     covered.dedup_by_key(|aggregate| aggregate.key());
     check(&mut result, &covered)?;
     Ok(result)
+}
+
+/// Returns the warnings about `unproven` traffic that no rule for `covered` traffic allows.
+fn left_out(unproven: &[&FlowAggregate], covered: &[&FlowAggregate]) -> Vec<String> {
+    let ends = |one: &FlowAggregate| (one.from.folded(), one.to.folded(), one.port);
+    let allowed = BTreeSet::from_iter(covered.iter().copied().map(ends));
+    let mut warnings = Vec::new();
+    let mut unanswered = BTreeMap::<End, BTreeSet<String>>::new();
+    for aggregate in unproven {
+        let (client, server, port) = ends(aggregate);
+        // `weave ping` sends ICMP of its own accord.
+        if !has_ports(port.protocol) || allowed.contains(&ends(aggregate)) {
+            continue;
+        }
+        if aggregate.is_only_probed() {
+            warnings.push(format!(
+                "{client} -> {server} {port} is not allowed: only 'weave ping' has used it"
+            ));
+        } else {
+            unanswered
+                .entry(client)
+                .or_default()
+                .insert(format!("{server} {port}"));
+        }
+    }
+    for (client, servers) in unanswered {
+        warnings.push(format!(
+            "{client} got no answer from {}, so that is not allowed; traffic in one direction, such as logs over UDP, needs a rule of your own",
+            some_of(servers)
+        ));
+    }
+    warnings
 }
 
 fn matching(labels: &Labels) -> String {
@@ -482,6 +511,17 @@ mod tests {
                 .is_empty()
         );
         assert!(!labelled("run", &[("job-name", "migrate-2")]).selector.is_empty());
+    }
+
+    #[test]
+    fn no_warning_denies_what_another_replica_has_made_a_rule_for() {
+        let probed = FlowAggregate {
+            probes: 1,
+            ..aggregate("web-2", "db", 5432)
+        };
+        let seen = [aggregate("web-1", "db", 5432), probed];
+        let result = suggest(&[&seen[0].to], &[], &seen, &[]).unwrap();
+        assert!(result.warnings.is_empty(), "{result:?}");
     }
 
     #[test]

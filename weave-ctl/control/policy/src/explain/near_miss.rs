@@ -9,9 +9,11 @@ use crate::world::{Remote, World};
 
 /// Maximum number of ports that are suggested.
 const MAX_PORTS: usize = 4;
+/// Maximum number of differences in a near miss. A rule with more was written for something else.
+const MAX_DIFFERENCES: usize = 2;
 const OPENS_MORE: &str = "; such a change can open more than this connection";
 
-/// Returns "`DOCUMENT` would allow this if …"; `None` if no rule allows anything.
+/// Returns "`DOCUMENT` would allow this if …"; `None` if no rule comes close.
 pub(super) fn closest(
     set: &RuleSet<'_>,
     denying: &PlacedRule<'_>,
@@ -49,10 +51,17 @@ pub(super) fn closest(
         // Another port is another connection. All other differences are changes of labels, addresses or documents.
         let opens_more = differences.len() > harmless;
         // A rule that matches in every respect was skipped by a `Pass` rule, and is not suggested.
-        (!differences.is_empty()).then_some((differences, is_foreign, opens_more, placed))
+        (1..=MAX_DIFFERENCES).contains(&differences.len()).then_some((
+            differences,
+            is_foreign,
+            opens_more,
+            placed,
+        ))
     });
     let (differences, _, opens_more, placed) =
-        misses.min_by_key(|(differences, is_foreign, ..)| (differences.len(), *is_foreign))?;
+        misses.min_by_key(|(differences, is_foreign, opens_more, _)| {
+            (differences.len(), *opens_more, *is_foreign)
+        })?;
     let name = &placed.document.id.name;
     let differences = differences.join(" and ");
     let caveat = if opens_more { OPENS_MORE } else { "" };

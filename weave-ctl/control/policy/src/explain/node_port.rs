@@ -16,6 +16,9 @@ use crate::world::{Frontend, Remote, World};
 const NO_LOCAL_BACKEND: &str =
     "blocked, because the Service has internalTrafficPolicy: Local, and no ready endpoint on its node";
 
+const NO_BACKEND_THERE: &str =
+    "blocked, because the Service has externalTrafficPolicy: Local, and no ready endpoint on that node";
+
 const UNKNOWN_BACKENDS: &str =
     "blocked, because a Deny rule applies to it, and the pods behind this port of another node are unknown";
 
@@ -137,6 +140,22 @@ fn arrivals(
     let seen = *mask.unwrap_or(&source);
     let mut backends = backends(node_port, source);
     if node_port.is_local {
+        let is_elsewhere = |server| {
+            world
+                .directory
+                .placement
+                .get(&server)
+                .is_some_and(|name| *name != node.name)
+        };
+        // kube-proxy exempts clients that arrive with a pod's address.
+        if mask.is_some() && backends.iter().all(|(server, _)| is_elsewhere(*server)) {
+            return vec![blocked(
+                world,
+                [source, destination],
+                node_port.port,
+                NO_BACKEND_THERE,
+            )];
+        }
         backends.retain(|(server, _)| world.directory.placement.get(server) == Some(&node.name));
     }
     let verdict = |(server, port)| judge(world, Direction::Ingress, [seen, server], port);

@@ -12,7 +12,7 @@ use weave_policy::workload::Port;
 use weave_policy::world::{Frontend, World};
 use weave_policy::{Direction, sandbox};
 
-use super::Counted;
+use super::{Counted, Sender};
 use crate::messages::{End, FlowAggregate, Kind};
 
 const NO_RULE: &str = "no rule denies it now; the policy has changed, or one end had just started and its labels were not known yet";
@@ -147,7 +147,7 @@ impl Naming<'_> {
             denied: counted.is_denied() || is_dropped,
             at_client: counted.is_at_client(),
             connections: counted.counts.connections,
-            probes: counted.is_probe.into(),
+            probes: counted.probe.is_some().into(),
             answered: counted.counts.accepted > 0,
             bytes: counted.counts.bytes,
             idle_seconds: 0,
@@ -176,6 +176,18 @@ impl Naming<'_> {
     }
 
     fn local_end(&self, counted: &Counted, other: Kind) -> End {
+        if let Some(Sender::Host(address)) = counted.probe {
+            // The server's host counts the same connection, and knows only its own addresses as a host's.
+            let [world, _] = self.worlds;
+            let end = match world.port_of(counted.remote()) {
+                Some(_) => End::named(Kind::Host, &self.host),
+                None => End::named(Kind::Outside, &address),
+            };
+            return End {
+                address: Some(address),
+                ..end
+            };
+        }
         let ifindex = counted.key.ifindex;
         let primary = self.worlds.iter().find_map(|world| {
             let primary = world.ports.get(&ifindex)?.secondary.as_ref()?.primary?;
