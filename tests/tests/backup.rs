@@ -71,6 +71,7 @@ fn a_restored_admin_revives_no_host_or_token_and_reuses_no_address() {
         let file = back_up(admin, directory.path())?;
         let revoked_file = back_up(revoked, directory.path())?;
         refused(admin, &["restore", &file], "weave stop")?;
+        admin.sh("weave-ctl backup $WEAVE_DATA_DIR/weave-credentials.json 2>&1 | grep 'not a backup'")?;
 
         admin.detach(&ended, &[])?;
         let successor = admin.container("successor")?;
@@ -95,6 +96,8 @@ fn a_restored_admin_revives_no_host_or_token_and_reuses_no_address() {
         admin
             .sh("weave-ctl doctor --json | grep restore-on-hold; weave-ctl status | grep 'from a backup'")?;
 
+        admin.sh("! weave-ctl status | grep Restarts")?;
+
         member.sh("weave-ctl launch --resume")?;
         wait_success(admin, "weave-ctl restore --confirm")?;
         let mut used = BTreeSet::from([kept, reused, later, exposed]);
@@ -117,6 +120,31 @@ fn a_restored_admin_revives_no_host_or_token_and_reuses_no_address() {
         wait_success(revoked, "weave-ctl status | grep 'was revoked'")?;
         revoked.sh("weave-ctl stop")?;
         refused(revoked, &["restore", &revoked_file], "was revoked")
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_hold_outlasts_the_data_file_and_needs_force_if_no_host_answers() {
+    Plan::mesh(1).test("lone", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let directory = tempfile::tempdir()?;
+        lab.launch_all(&[])?;
+        let file = back_up(host, directory.path())?;
+        host.sh(LOSE_DATA)?;
+        let held = host
+            .weave(&["restore", &file, "--confirm"])?
+            .fails_with(ON_HOLD)?;
+        ensure!(held.contains("joined since the backup"), "{held}");
+
+        host.sh("weave-ctl stop; rm $WEAVE_DATA_DIR/weave.redb; weave-ctl launch --resume")?;
+        refused(host, &["invite"], "on hold")?;
+        host.sh("weave-ctl restore --confirm --force")?;
+        wait_success(
+            host,
+            "! grep -q is_restored $WEAVE_DATA_DIR/weave-credentials.json",
+        )?;
+        host.sh("weave-ctl restart; weave-ctl invite").map(drop)
     });
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct BackupArgs {
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Starts weave, but keeps containers disconnected until the other hosts have said what has changed since the \
-    backup. With fewer than two other hosts, that also takes --confirm. The exit status is 2 if the host is still on hold.\n\n\
+    backup. With only one other host, that also takes --confirm; with none, --confirm --force. The exit status is 2 if the host is still on hold.\n\n\
     Examples:\n  weave restore /root/host1.backup\n  gpg --decrypt host1.backup.gpg | weave restore -\n  weave restore --confirm"
 )]
 pub(crate) struct RestoreArgs {

@@ -72,7 +72,7 @@ fn one_host_cannot_vouch_for_itself() {
     world.launch(1, &[0]);
     check_held(&mut world, 0);
     revoke(&mut world, "host1");
-    world.send_request(0, ClientRequest::ConfirmRestore { force: false });
+    world.send_request(0, ClientRequest::ConfirmRestore { force: true });
     wait_for_service(&mut world);
 }
 

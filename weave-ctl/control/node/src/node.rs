@@ -199,7 +199,11 @@ impl Node {
         if config.paths.is_encrypted {
             mesh.restore_udp_addresses(saved.prefixed(UDP_ADDRESSES_KEY)?.remove("").unwrap_or_default());
         }
-        let hold: Option<RestoreHold> = saved.prefixed(RestoreHold::KEY)?.remove("");
+        let mut hold: Option<RestoreHold> = saved.prefixed(RestoreHold::KEY)?.remove("");
+        // The roster is saved apart from the other data, so it can outlive the hold.
+        if matches!(&config.host_key, crate::trust::HostKey::Saved(ours) if ours.is_restored) {
+            hold.get_or_insert_default();
+        }
         let mut saving = Saving::default();
         let has_old_name = |earlier: &mut Persisted| identity.renamed.is_some() && earlier.peer != name;
         if let Some(earlier) = saved.addresses.take_if(has_old_name) {

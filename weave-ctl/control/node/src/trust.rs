@@ -239,6 +239,9 @@ impl Trust {
     /// Lets a restored host sign what it has held back.
     pub(crate) fn end_hold(&mut self) {
         self.is_on_hold = false;
+        if let Some(credentials) = self.change() {
+            credentials.is_restored = false;
+        }
         self.is_changed |= self.credentials().is_some();
     }
 

@@ -20,6 +20,7 @@ use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::name::PeerName;
 
 use crate::inventory::NO_CONTAINER;
+use crate::start::STOPPED;
 
 /// What uses addresses on this host now.
 pub struct Interfaces {
@@ -101,6 +102,8 @@ pub fn merge(
             .values
             .insert(PeerIdentity::KEY.to_owned(), serde_json::json!(identity));
     }
+    // A backup of a running daemon would look like a crash.
+    backup.set_flag(STOPPED, "yes");
     let hosts = credentials.map_or_else(|| remembered_peers(&backup), |ours| ours.roster.names());
     // A host that is already on hold may have heard of further hosts from a revoked admin.
     backup

@@ -32,6 +32,7 @@ use weave_store::Store;
 
 pub(crate) use listeners::PortConflicts;
 use listeners::{Listeners, Pending};
+pub(crate) use saved_state::STOPPED;
 use saved_state::{InitialPeers, STOPPED, SavedState};
 pub use saved_state::{STOP_FILE, check_options};
 
@@ -276,7 +277,11 @@ async fn run_once(
     let mut is_encrypted = passwords.is_some();
     if let HostKey::Saved(credentials) = &host_key {
         is_encrypted = true;
-        options.name = credentials.own().map(|own| own.name).or(options.name);
+        if let Some(own) = credentials.own() {
+            options.name = Some(own.name);
+            // The roster keeps the nickname with which the host has joined, even on a machine with another host name.
+            options.nickname = options.config.nickname.as_ref().unwrap_or(&own.nickname).clone();
+        }
         listeners::leave_dns_port_free(&mut options, &nl).await;
     }
     let saved = SavedState::load(&options, store, &nl, bridge.as_ref(), is_encrypted).await?;

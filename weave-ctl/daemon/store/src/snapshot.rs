@@ -11,7 +11,7 @@ use weave_linux::expose::Exposed;
 use weave_linux::service::Service;
 
 use crate::disk::{Content, Disk, from_io};
-use crate::{FILE_NAME, KEY_EXPOSED, KEY_SERVICES, KEY_VERSION, Store, StoreError, Stored};
+use crate::{FILE_NAME, FLAG_PREFIX, KEY_EXPOSED, KEY_SERVICES, KEY_VERSION, Store, StoreError, Stored};
 
 /// Content of a store at one moment.
 #[derive(Clone, Serialize, Deserialize)]
@@ -63,6 +63,11 @@ impl Snapshot {
     /// Replaces the exported, imported and routed ports.
     pub fn set_services(&mut self, services: &[Service]) {
         self.values.insert(KEY_SERVICES.to_owned(), json!(services));
+    }
+
+    /// Sets one of [`Stored::flags`].
+    pub fn set_flag(&mut self, name: &str, value: &str) {
+        self.values.insert(format!("{FLAG_PREFIX}{name}"), json!(value));
     }
 
     /// Atomically replaces a store that nobody has open.

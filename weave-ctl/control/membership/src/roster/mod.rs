@@ -686,6 +686,9 @@ pub struct Credentials {
     pub roster: Roster,
     /// Tokens that this host has issued.
     pub invitations: Vec<token::Invitation>,
+    /// Whether the roster comes from a backup, and may lack revocations (control.md 8.8).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_restored: bool,
 }
 
 impl Credentials {
@@ -696,6 +699,7 @@ impl Credentials {
             key,
             roster,
             invitations: Vec::new(),
+            is_restored: false,
         }
     }
 

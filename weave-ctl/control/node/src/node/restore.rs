@@ -30,8 +30,8 @@ const ASK_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of the backup's hosts that must agree for the hold to end without the user.
 const MIN_WITNESSES: usize = 2;
 
-/// State of a restored host. It is saved until the hold ends.
-#[derive(Debug, Serialize, Deserialize)]
+/// State of a restored host. It is saved until the hold ends. The default has no witnesses, so only the user can end it.
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RestoreHold {
     /// Hosts in the backup. Later ones are no witnesses, as a revoked admin could have admitted them.
     hosts: BTreeSet<PeerName>,
@@ -180,7 +180,7 @@ impl Node {
         if let Some(why) = self.gossip.parts.trust.shut_out() {
             return Err(RequestError::bad(why));
         }
-        if !force && !progress.awaited.is_empty() {
+        if !force && progress.needs_force() {
             return Err(refusal(&progress));
         }
         self.end_hold(time);

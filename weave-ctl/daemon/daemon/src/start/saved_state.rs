@@ -29,7 +29,7 @@ const LAUNCH: &str = "launch";
 pub const STOP_FILE: &str = "weave.stopped";
 
 /// Flag that is `yes` after a regular stop, and `no` while the daemon runs.
-pub(super) const STOPPED: &str = "stopped";
+pub(crate) const STOPPED: &str = "stopped";
 
 /// Flag that is `yes` if the last run had no password, and otherwise `no`.
 const OPEN: &str = "open";

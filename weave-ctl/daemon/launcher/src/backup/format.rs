@@ -96,6 +96,12 @@ impl Backup {
     }
 }
 
+/// Returns whether a file is neither empty nor the beginning of a backup.
+pub(super) fn is_foreign(file: impl Read) -> bool {
+    let mut start = Vec::new();
+    file.take(MAGIC.len() as u64).read_to_end(&mut start).is_err() || !MAGIC.starts_with(&start)
+}
+
 /// Returns whether a name is that of a file which the daemon would read from the policy directory itself.
 pub(super) fn is_policy_file(name: &str) -> bool {
     let is_plain = name.len() <= 255 && !name.starts_with('.') && !name.contains(['/', '\0']);

@@ -36,7 +36,7 @@ pub async fn finish(confirmation: Confirmation, env: &Env) -> Outcome {
     progress("Waiting for the other hosts to answer...");
     if let Some(hold) = wait(&env).await? {
         let force = confirmation == Confirmation::MembersAndLosses;
-        let is_enough = force || confirmation == Confirmation::Members && hold.awaited.is_empty();
+        let is_enough = force || confirmation == Confirmation::Members && !hold.needs_force();
         if !is_enough {
             let text = format!(
                 "WARNING: {hold}.\nMeanwhile its containers are disconnected.\nNext: {}.",
@@ -63,7 +63,7 @@ async fn wait(env: &Env) -> Result<Option<RestoreProgress>, Failure> {
             return Ok(None);
         };
         // Hosts that have joined since the backup may still dial one that knows nobody.
-        if !hold.awaited.is_empty() || hold.answered.is_empty() {
+        if hold.needs_force() {
             last_awaited = Instant::now();
         }
         if process.uptime_seconds >= WAIT_SECONDS || last_awaited.elapsed() >= SETTLE_TIME {

@@ -140,6 +140,11 @@ fn write_private(file: &Path, bytes: &[u8]) -> io::Result<()> {
             "it is not a regular file. '-' writes to standard output",
         ));
     }
+    if fs::File::open(file).is_ok_and(format::is_foreign) {
+        return Err(io::Error::other(
+            "it exists, and is not a backup. Choose another name",
+        ));
+    }
     let temporary = file.with_file_name(format!(".weave-{:016x}.new", rand::random::<u64>()));
     let written = replace_durably(&temporary, bytes, 0o600).and_then(|()| fs::rename(&temporary, file));
     if written.is_err() {

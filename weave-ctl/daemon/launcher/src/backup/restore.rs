@@ -96,6 +96,9 @@ fn combine_with_host(mut backup: Backup, env: &Env) -> Result<Backup, Failure> {
             "This host was revoked, and a backup does not undo that. Run 'weave reset --force', and 'weave join' with a new token."
         );
     }
+    if let Some(credentials) = &mut backup.credentials {
+        credentials.is_restored = true;
+    }
     // The password may have been changed to lock somebody out.
     if (SavedPassword { directories }).load().is_some() {
         backup.passwords.clear();

@@ -29,14 +29,24 @@ pub struct RestoreProgress {
 }
 
 impl RestoreProgress {
+    /// Returns whether hosts that have not answered may use this one's addresses. If none has answered, some may have joined since
+    /// the backup.
+    #[must_use]
+    pub fn needs_force(&self) -> bool {
+        !self.awaited.is_empty() || self.answered.is_empty()
+    }
+
     /// Returns what the user can do to end the hold.
     #[must_use]
     pub fn advice(&self) -> &'static str {
-        if self.awaited.is_empty() {
-            "check 'weave hosts', repeat any revocation, grant or password change that is missing, and run 'weave restore --confirm'"
+        if !self.awaited.is_empty() {
+            "start those hosts. If this host has a new address, run 'weave connect NEW-ADDRESS' on them. Only if they are gone \
+             for good, repeat all revocations since the backup, and run 'weave restore --confirm --force'"
+        } else if self.answered.is_empty() {
+            "if hosts have joined since the backup, run 'weave connect ADDRESS' with the address of one. If this is the only \
+             host, run 'weave restore --confirm --force'"
         } else {
-            "start those hosts, or run 'weave connect ADDRESS'. If they are lost too, repeat all revocations since the backup, and run \
-             'weave restore --confirm --force'"
+            "check 'weave hosts', repeat any revocation, grant or password change that is missing, and run 'weave restore --confirm'"
         }
     }
 }
