@@ -11,16 +11,13 @@ use weave_api_types::v1::cluster::{
 };
 use weave_linux::link::container_bridges;
 use weave_linux::{Netlink, underlay};
-use weave_membership::roster::token::{MAX_ADDRESSES, TOKEN_PREFIX, Token};
+use weave_membership::roster::token::{MAX_ADDRESSES, RECOVERY_PREFIX, TOKEN_PREFIX, Token};
 use weave_membership::roster::{Hex, PublicKey, SecretKey};
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_types::socket_address::{is_link_local, is_private};
 
 use crate::launch::{read_password, saved};
 use crate::{Env, Failure, own_address};
-
-/// Beginning of a recovery key.
-const RECOVERY_PREFIX: &str = "WEAVE-RECOVERY-";
 
 /// Returns a recovery key as requests carry it.
 pub(crate) fn secret_of(key: &SecretKey) -> Secret {

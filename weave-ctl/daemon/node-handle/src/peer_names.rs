@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nix::net::if_::if_nametoindex;
 use tokio::task::JoinSet;
+use weave_membership::roster::token::{RECOVERY_PREFIX, TOKEN_PREFIX};
 use weave_mesh::targets::ResolvedPeer;
 use weave_transport as transport;
 use weave_types::socket_address::is_link_local;
@@ -26,6 +27,10 @@ const MAX_ADDRESSES: usize = 16;
 pub enum PeerError {
     #[error("invalid peer name \"{0}\", should be host[:port]")]
     Invalid(String),
+    #[error("a token is not a peer: run 'weave join' with it, or put it into a file and set token-file")]
+    Token,
+    #[error("a recovery key is not a peer: give a host name or an address")]
+    RecoveryKey,
     #[error("address {0}:0: too many colons in address")]
     TooManyColons(String),
     #[error("cannot connect to peer \"{0}\": a link-local address needs its interface, as in {1}%eth0")]
@@ -68,6 +73,13 @@ impl ParsedPeers {
 
 /// Checks one address of the peer `text`. Returns `None` for a host name.
 fn classify(text: &str, part: &str, our_port: u16) -> Result<Option<ResolvedPeer>, PeerError> {
+    // Peers are logged, shown to all users and sent to DNS servers.
+    if text.contains(TOKEN_PREFIX) {
+        return Err(PeerError::Token);
+    }
+    if text.contains(RECOVERY_PREFIX) {
+        return Err(PeerError::RecoveryKey);
+    }
     let (host, port) = split(part)?;
     let Some(ip) = parse_ip(host) else { return Ok(None) };
     if is_link_local(ip) {

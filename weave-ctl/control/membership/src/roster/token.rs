@@ -10,6 +10,8 @@ use super::{Fingerprint, Grants, Hex, Refusal, Role, Roster};
 
 /// Beginning of every token.
 pub const TOKEN_PREFIX: &str = "WEAVE1-";
+/// Beginning of a recovery key.
+pub const RECOVERY_PREFIX: &str = "WEAVE-RECOVERY-";
 /// Maximum number of addresses in a token.
 pub const MAX_ADDRESSES: usize = 8;
 /// Maximum number of invitations of a host. Those that have ended are kept while there is room, for clear errors.

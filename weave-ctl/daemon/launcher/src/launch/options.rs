@@ -8,7 +8,6 @@ use weave_daemon::options::{IpamOptions, LaunchOptions, PolicyOptions};
 use weave_daemon::saved_password::SavedPassword;
 use weave_ipam::mode::InitMode;
 use weave_kube::settings::Settings;
-use weave_membership::roster::token::TOKEN_PREFIX;
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_overlay::backend::Choice;
 use weave_overlay::fastdp::esp::KeyLifetime;
@@ -168,12 +167,6 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
     let mut paths = env.paths.clone();
     if let Some(dir) = &config.data_dir {
         paths.data_dir.clone_from(dir);
-    }
-    if config.peers.iter().any(|peer| peer.contains(TOKEN_PREFIX)) {
-        return Err(invalid(
-            &["peers"],
-            "a token is not a peer: put it into a file, and set token-file.",
-        ));
     }
     if let Some(error) = ParsedPeers::new(&config.peers, config.port).errors.first() {
         return Err(invalid(&["peers"], error));
