@@ -167,7 +167,7 @@ pub(super) async fn invite(args: InviteArgs, env: &Env) -> Outcome {
         String::new()
     };
     let valid = format!(
-        "Valid for {hosts}{role}{scope}, for {}. Keep it secret; 'weave invite --withdraw {id:.8}' ends it.",
+        "Valid for {hosts}{role}{scope}, for {}. Keep it secret; 'weave invite --withdraw {id:.8}' cancels it.",
         units::duration(args.expires.as_secs())
     );
     progress(&valid);

@@ -14,7 +14,7 @@ use crate::{demo_docker, setup};
 const NEXT: &str = "  cargo xtask demo --docker        Docker containers on two hosts
   cargo xtask demo --map           a small shop, with its flows and its map
   cargo xtask lab up 3 --launch    three hosts that stay, for your own experiments
-  docs/tutorials/getting-started.md          real hosts";
+For real hosts, see docs/tutorials/getting-started.md.";
 
 /// Runs the demo. Fails if any step fails.
 pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()> {

@@ -10,6 +10,13 @@ use anyhow::{Context, Result};
 use crate::shell::{output_of, root, run};
 
 const UNITS: [&str; 3] = ["weave.service", "weave-standby.service", "weave-plugin.socket"];
+/// Files in `contrib` that the guides ask users to copy.
+const EXAMPLES: [&str; 4] = [
+    "alerts.yml",
+    "grafana-dashboard.json",
+    "ansible/weave.yml",
+    "cloud-init/worker.yaml",
+];
 /// Shells, each with the path of a completion file below `share`.
 const COMPLETIONS: [(&str, &str); 5] = [
     ("bash", "bash-completion/completions/weave"),
@@ -57,6 +64,10 @@ impl Sources<'_> {
             .arg("-RT")
             .arg(root().join("docs"))
             .arg(&documents))?;
+        for example in EXAMPLES {
+            let content = fs::read(root().join("contrib").join(example))?;
+            write_file(&documents.join("examples").join(example), content, 0o644)?;
+        }
         let template = output_of(self.generator, &["options", "template"])
             .context("weave-ctl writes no configuration file")?;
         write_file(&documents.join("config.toml"), template + "\n", 0o644)?;

@@ -102,7 +102,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     // In a container, no process outlives this command.
     if standby::is_needed_by_docker(paths) && !env.foreground {
         note(
-            "NOTE: Docker still has weave networks, so the process weave-standby keeps answering it. \
+            "NOTE: Docker still has weave networks, so weave-standby keeps running for it. \
              Remove them with 'docker network rm', and run 'weave reset' again.",
         );
         for network in weave_docker::service::standby::describe_networks(&paths.data_dir) {

@@ -188,13 +188,17 @@ fn warn_of_sleeve(report: &Report) {
     hosts.extend(indirect.filter(|one| one.needs_daemon).map(|one| &*one.nick_name));
     let has_idle_peers = !report.router.idle_peers.is_empty();
     hosts.extend(has_idle_peers.then_some("all that 'weave hosts' shows as idle"));
-    let relayed = report.sleeve.as_ref().and_then(|one| one.counters.get("relayed"));
-    hosts.extend((relayed > Some(&0)).then_some("and between those for which this host relays"));
     if !hosts.is_empty() {
         note(&format!(
-            "WARNING: traffic to these hosts needs the daemon, and stops until it runs again: {}",
+            "WARNING: traffic to these hosts needs the daemon, and pauses while it is stopped: {}",
             hosts.join(", ")
         ));
+    }
+    let relayed = report.sleeve.as_ref().and_then(|one| one.counters.get("relayed"));
+    if relayed > Some(&0) {
+        note(
+            "WARNING: traffic that this host relays for others needs the daemon, and pauses while it is stopped.",
+        );
     }
 }
 

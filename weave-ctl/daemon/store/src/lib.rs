@@ -112,7 +112,7 @@ pub enum StoreError {
     #[error("no permission to use {}: run as root, or choose another place with --data-dir", .0.display())]
     Permission(PathBuf),
     /// The content is invalid.
-    #[error("{} is damaged ({}): run 'weave stop' and 'weave restore FILE' if you have a backup; otherwise move it away, and run 'weave launch --resume'; or start over with 'weave-ctl reset --force' and 'weave join'", .0.display(), .1)]
+    #[error("{} is damaged ({}): run 'weave stop' and 'weave restore FILE' if you have a backup; otherwise move it away, and run 'weave launch --resume'; or start over with 'weave reset --force' and 'weave join'", .0.display(), .1)]
     Corrupt(PathBuf, String),
     /// The file was written by a newer version.
     #[error("{} has data version {}, and this weave reads version {VERSION}: install the newer weave that wrote it. To go back instead, run 'weave reset --force', and then 'weave restore FILE' with a backup from before the upgrade, or 'weave join'", .0.display(), .1)]

@@ -126,7 +126,7 @@ async fn close(host: &Shared, link: &Link) {
 }
 
 async fn close_without_lease(host: &Shared, link: &Link) -> Result<(), NetError> {
-    tracing::info!(port = %link.name, "closing a port whose address this ephemeral host may not use");
+    tracing::info!(port = %link.name, "closing a port, because this host is on hold or has no lease for its address");
     match host.nl.set_down(link).await {
         // The container has ended.
         Err(error) if error.errno() == Some(libc::ENODEV) => Ok(()),

@@ -234,7 +234,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
             Finding::note(
                 Code::ChangedByOthers,
                 format!(
-                    "another program has changed or deleted parts of the network, and the daemon has repaired them ({} times in total); most recently {} ago: {}",
+                    "another program has changed or deleted parts of the network, and the daemon has repaired them (repairs so far: {}); most recently {} ago: {}",
                     repairs.counts.values().sum::<u64>(),
                     seconds(repairs.seconds_ago),
                     repairs.latest

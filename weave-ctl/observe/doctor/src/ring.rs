@@ -159,12 +159,13 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     }
     let remove = |name: &str| {
         let name = view.names.argument(name);
-        let place = if view.report.cluster.is_some() {
-            "admin"
-        } else {
-            "host"
-        };
-        format!("weave rmpeer {name}, on exactly one {place}, if it will not return")
+        if view.report.cluster.is_none() {
+            return format!("weave rmpeer {name}, on exactly one host, if it will not return");
+        }
+        format!(
+            "weave rmpeer {name}, on exactly one admin, if it will not return; 'weave revoke' also withdraws its key. If it was \
+             the only admin, restore its backup or run 'weave recover'"
+        )
     };
     let is_isolated = !view.report.router.has_connection();
     let total = ipam.range_num_ips.max(1);

@@ -132,7 +132,9 @@ fn check_admin(ours: &Credentials) -> Result<(), String> {
     Err(if admins.is_empty() {
         "only an admin can do this, and none is left: run 'weave recover'".to_owned()
     } else {
-        format!("only an admin can do this: run it on {admins}")
+        format!(
+            "only an admin can do this: run it on {admins}. If no admin is left, restore the backup of one, or run 'weave recover'"
+        )
     })
 }
 

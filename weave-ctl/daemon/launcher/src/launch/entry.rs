@@ -213,7 +213,7 @@ fn token_argument(words: &[String]) -> Result<Option<Token>, Failure> {
     if !words.iter().all(|word| word.contains(TOKEN_PREFIX)) {
         // The word is not quoted, because it may be part of a token.
         bail!(
-            "An argument is neither an option nor a token, which begins with {TOKEN_PREFIX}. Hosts find each other through the token."
+            "'weave join' takes a token, not an address. Run 'weave invite' on an admin to get one; it begins with {TOKEN_PREFIX}."
         );
     }
     match words[..] {
@@ -357,7 +357,7 @@ impl Entry {
             save(roster.ok_or_else(|| Failure::error("The nickname is not valid."))?)?;
             print_recovery_key(&recovery);
             out(
-                "Encryption costs speed: in userspace, a third of the unencrypted throughput is left. --trusted-subnets keeps all of it, but whoever is on those subnets can read and forge the traffic.\n\n",
+                "Without IPsec in the kernel, encrypted traffic runs at about a third of full speed. On a LAN where nobody can read or forge packets, --trusted-subnets turns encryption off.\n\n",
             );
             return Ok(Vec::new());
         };

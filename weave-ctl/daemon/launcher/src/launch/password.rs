@@ -181,7 +181,7 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<Password, Failure> {
     }
     if bytes.is_empty() {
         return Err(fatal(if is_input {
-            format!("standard input is empty, but must have the {what}.")
+            format!("no {what} was given: standard input is empty.")
         } else {
             format!("the {what} file {shown} is empty: write the {what} into it.")
         }));
