@@ -99,7 +99,8 @@ fn create_keys(host: &Systemd<'_>) -> Result<Vec<Vec<u8>>> {
     let invited = host.sh("weave-ctl invite")?;
     let token = word_after(&invited, "WEAVE1-")?;
     host.sh(&format!(
-        "weave-ctl connect WEAVE1-{token} || true; weave-ctl connect WEAVE-RECOVERY-{recovery} || true"
+        "for key in WEAVE1-{token} WEAVE-RECOVERY-{recovery}; do weave-ctl connect $key 2>&1 | grep 'is not a peer'; done
+         weave-ctl connect weave1-{token} || true"
     ))?;
     let credentials = fs::read(host.file("/var/lib/weave/weave-credentials.json")?)?;
     let credentials: serde_json::Value = serde_json::from_slice(&credentials)?;

@@ -6,7 +6,6 @@
 mod addresses;
 mod allowed;
 mod api;
-mod api_version;
 mod attach;
 mod backup;
 mod bandwidth;

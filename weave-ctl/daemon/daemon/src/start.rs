@@ -33,7 +33,7 @@ use weave_store::Store;
 pub(crate) use listeners::PortConflicts;
 use listeners::{Listeners, Pending};
 pub(crate) use saved_state::STOPPED;
-use saved_state::{InitialPeers, STOPPED, SavedState};
+use saved_state::{InitialPeers, SavedState};
 pub use saved_state::{STOP_FILE, check_options};
 
 use crate::connections::Connections;

@@ -31,7 +31,7 @@ use weave_types::name::PeerName;
 use crate::messages::{
     ClusterView, Container, Finding, Host, Outcome, Probe, Request, RunProbe, Silence, Test, Wanted,
 };
-use crate::recorder::{Query, Recorder};
+use crate::recorder::{Query, Recorder, Sender};
 use crate::scope::Scope;
 use crate::{Attachment, describe, probe};
 

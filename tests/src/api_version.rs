@@ -5,7 +5,8 @@ use std::fs;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weave_api_types::v1::VERSION;
-use weave_tests::lab::repository;
+
+use crate::lab::repository;
 
 /// Removes the texts for people.
 fn remove_prose(value: &mut Value) {
