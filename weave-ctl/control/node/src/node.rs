@@ -201,7 +201,7 @@ impl Node {
         }
         let mut hold: Option<RestoreHold> = saved.prefixed(RestoreHold::KEY)?.remove("");
         // The roster is saved apart from the other data, so it can outlive the hold.
-        if matches!(&config.host_key, crate::trust::HostKey::Saved(ours) if ours.is_restored) {
+        if matches!(&config.host_key, HostKey::Saved(ours) if ours.is_restored) {
             hold.get_or_insert_default();
         }
         let mut saving = Saving::default();
