@@ -32,46 +32,6 @@ fn files(directory: &Path, extension: &str) -> Result<Vec<PathBuf>> {
 }
 
 #[test]
-fn every_console_block_is_run_by_a_test() -> Result<()> {
-    let mut tests = String::new();
-    for source in files(&repository().join("tests/tests"), "rs")? {
-        tests += &fs::read_to_string(source)?;
-    }
-    for file in files(&repository().join("docs"), "md")? {
-        if !fs::read_to_string(&file)?.contains("```console") {
-            continue;
-        }
-        let path = file.strip_prefix(repository())?.to_string_lossy();
-        ensure!(
-            tests.contains(&format!("Page::read({path:?})")),
-            "no test runs {path}: add one to tests/tests/documents/guides.rs, or use `sh` blocks"
-        );
-        Page::read(&path)?;
-    }
-    Ok(())
-}
-
-/// One run thus proves both.
-#[test]
-fn the_session_of_readme_begins_the_tutorial() -> Result<()> {
-    let readme = Page::read("README.md")?;
-    let tutorial = Page::read("docs/tutorials/getting-started.md")?;
-    let mut expected = tutorial.commands();
-    for command in readme.commands() {
-        assert_eq!(Some(command), expected.next());
-    }
-    Ok(())
-}
-
-#[test]
-fn the_guide_shows_the_example_for_cloud_init() -> Result<()> {
-    let guide = fs::read_to_string(repository().join("docs/guides/autoscaling.md"))?;
-    let example = fs::read_to_string(repository().join("contrib/cloud-init/worker.yaml"))?;
-    ensure!(guide.contains(&format!("```yaml\n{example}```")));
-    Ok(())
-}
-
-#[test]
 #[ignore = "needs root"]
 fn the_line_for_developers_launches_the_fast_path() {
     Plan::mesh(1).test("fromsource", |lab: &Lab| {
@@ -87,4 +47,48 @@ fn the_line_for_developers_launches_the_fast_path() {
         ensure!(status.contains("Program: loaded"), "{status}");
         Ok(())
     });
+}
+
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_console_block_is_run_by_a_test() -> Result<()> {
+        let mut tests = String::new();
+        for source in files(&repository().join("tests/tests"), "rs")? {
+            tests += &fs::read_to_string(source)?;
+        }
+        for file in files(&repository().join("docs"), "md")? {
+            if !fs::read_to_string(&file)?.contains("```console") {
+                continue;
+            }
+            let path = file.strip_prefix(repository())?.to_string_lossy();
+            ensure!(
+                tests.contains(&format!("Page::read({path:?})")),
+                "no test runs {path}: add one to tests/tests/documents/guides.rs, or use `sh` blocks"
+            );
+            Page::read(&path)?;
+        }
+        Ok(())
+    }
+
+    /// One run thus proves both.
+    #[test]
+    fn the_session_of_readme_begins_the_tutorial() -> Result<()> {
+        let readme = Page::read("README.md")?;
+        let tutorial = Page::read("docs/tutorials/getting-started.md")?;
+        let mut expected = tutorial.commands();
+        for command in readme.commands() {
+            assert_eq!(Some(command), expected.next());
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn the_guide_shows_the_example_for_cloud_init() -> Result<()> {
+        let guide = fs::read_to_string(repository().join("docs/guides/autoscaling.md"))?;
+        let example = fs::read_to_string(repository().join("contrib/cloud-init/worker.yaml"))?;
+        ensure!(guide.contains(&format!("```yaml\n{example}```")));
+        Ok(())
+    }
 }

@@ -182,15 +182,19 @@ fn lines_match(patterns: &[String], lines: &[String]) -> bool {
     }
 }
 
-#[test]
-fn a_page_says_what_each_command_prints() -> Result<()> {
-    let page = Page::parse("<!-- exit 2 -->\n```console\na# one\nx … z\n…\nb$ two\n```\n")?;
-    let [one, two] = Vec::from_iter(page.commands())[..] else {
-        bail!("not two commands");
-    };
-    ensure!(one.status == 2 && two.status == 0);
-    ensure!(one.shows("x  y z\nmore\n") && !one.shows("x y\nz\n"));
-    ensure!(two.shows("") && !two.shows("WARNING\n"));
-    ensure!(Page::parse("```console\na# one\n```\n```console\n$ two\n```\n").is_err());
-    Ok(())
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_says_what_each_command_prints() -> Result<()> {
+        let page = Page::parse("<!-- exit 2 -->\n```console\na# one\nx … z\n…\nb$ two\n```\n")?;
+        let [one, two] = Vec::from_iter(page.commands())[..] else {
+            bail!("not two commands");
+        };
+        ensure!(one.status == 2 && two.status == 0);
+        ensure!(one.shows("x  y z\nmore\n") && !one.shows("x y\nz\n"));
+        ensure!(two.shows("") && !two.shows("WARNING\n"));
+        ensure!(Page::parse("```console\na# one\n```\n```console\n$ two\n```\n").is_err());
+        Ok(())
+    }
 }

@@ -151,7 +151,9 @@ fn build_tests(scope: Scope) -> Result<(Build, Vec<Test>)> {
             "no test is called {name}; a new file needs a `mod` line in the main.rs beside it"
         );
     }
-    for test in tests.iter().filter(|test| test.binary.name == END_TO_END) {
+    // Modules called `tests` have unit tests, which need no lab.
+    let needs_lab = |test: &&Test| test.binary.name == END_TO_END && !test.function.contains("::tests::");
+    for test in tests.iter().filter(needs_lab) {
         ensure!(
             !test.requirements.is_empty(),
             "add #[ignore = \"needs root\"] to {}",
