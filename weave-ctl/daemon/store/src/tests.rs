@@ -147,7 +147,7 @@ fn damaged_content_is_an_error() {
     std::fs::write(&copy, b"this is no database, but somebody's notes").unwrap();
     let error = Store::open(&copy).unwrap_err();
     assert!(matches!(error, StoreError::Corrupt(..)), "{error}");
-    assert!(error.to_string().contains("weave-ctl reset"));
+    assert!(error.to_string().contains("weave reset"));
     assert!(
         std::fs::read(&copy).unwrap().starts_with(b"this is"),
         "the file is left alone"

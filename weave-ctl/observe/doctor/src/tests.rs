@@ -211,7 +211,7 @@ fn cases() -> Vec<Case> {
         ("voting", Note, vec![("/IPAM/Paxos", json!({"Elector": true, "KnownNodes": 3, "Quorum": 2}))], &["3 peers"]),
         ("changed-by-others", Note, vec![("/Repairs", json!({"Counts": {"bridge": 2, "overlay": 1},
                                                              "Latest": "weave was gone", "SecondsAgo": 5}))],
-         &["3 times", "5 s ago: weave was gone"]),
+         &["repairs so far: 3", "5 s ago: weave was gone"]),
         ("service-failing", Problem, vec![("/Services", json!([{"Kind": "export", "Listen": "80", "Errors": ["taken"], "Targets": [], "Notes": []}]))],
          &["export 80: taken"]),
         ("drops-rising", Warning, vec![("/RisingDrops", json!([{"Overlay": "fastdp", "Reason": "ttl", "Packets": 7},
