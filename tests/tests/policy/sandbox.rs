@@ -226,7 +226,7 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
         engine.sh("docker network create --subnet=198.18.1.0/24 --gateway=198.18.1.254 public")?;
         let _neighbour = site.run("neighbour", "--net=public --ip=198.18.1.1")?;
         let _wildcard = site.run("wildcard", "--net=weave --label=weave.egress=*.example.com:80")?;
-        engine.sh("docker network connect public wildcard")?;
+        engine.sh("docker network connect --ip=198.18.1.200 public wildcard")?;
         site.expect("wildcard", &["outside.example.com:80"], &["many.example.com:80"])?;
         engine.sh("weave-ctl network create second && docker network connect second wildcard")?;
         site.wait_printed("policy list", &["Label weave.egress enforce 3"])?;

@@ -369,6 +369,7 @@ impl State {
             // A change of names alone does not show in the tables.
             let is_new = self.tables != tables || world.has_other_names_than(&self.world);
             let flags = if is_new { None } else { flags };
+            self.restore_lookups(&enforcer, world);
             block_in_place(|| self.recall_names(&mut enforcer, world, &tables))?;
             let failed =
                 block_in_place(|| self.write(&mut enforcer, world, (tables, flags), (ports, &exits)))?;

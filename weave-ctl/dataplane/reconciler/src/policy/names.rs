@@ -81,6 +81,23 @@ impl State {
         }
     }
 
+    /// Tells WeaveDNS the outside names that containers have resolved before this daemon started. Only the kernel has kept them,
+    /// and flows need them too.
+    pub(super) fn restore_lookups(&self, enforcer: &Enforcer, world: &World) {
+        let Some(dns) = &self.dns else { return };
+        for (ifindex, port) in &world.ports {
+            if self.tables.ports.contains_key(ifindex) {
+                continue;
+            }
+            let outside = Vec::from_iter(enforcer.names.of_port(*ifindex).filter(|one| !one.is_local));
+            if let Some(own) = port.addresses.first()
+                && !outside.is_empty()
+            {
+                dns.lookups().add(*own, outside);
+            }
+        }
+    }
+
     /// Gives ports with new rules the names that their containers have resolved before, so that connections which the rules
     /// allow survive the change.
     pub(super) fn recall_names(
@@ -117,11 +134,6 @@ impl State {
                 }
             }
             resolved.retain(|one| rules.has(&one.name));
-            if is_new && let Some(own) = world.ports[ifindex].addresses.first() {
-                // After a restart only the kernel knows these names, and flows need them too.
-                let outside = resolved.iter().filter(|one| !one.is_local);
-                dns.lookups().add(*own, outside.cloned().collect());
-            }
             enforcer.names.add(
                 (world, tables),
                 *ifindex,
