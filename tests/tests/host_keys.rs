@@ -699,7 +699,7 @@ fn losses_are_named_before_a_reset_and_after_damage() {
         wait_output(
             admin,
             "weave-ctl doctor",
-            &["move it away, then: weave launch --resume"],
+            &["move the file away, then: weave launch --resume"],
         )?;
         admin.sh("rm $WEAVE_DATA_DIR/weave.redb && weave-ctl launch --resume")?;
         admin.wait_connection_to(member, &[ENCRYPTED])?;
