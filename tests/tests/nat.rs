@@ -167,7 +167,10 @@ fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
 
         // Whoever stops the relay is warned, and the others do not blame each other.
         let stopped = relay.weave(&["stop", "--keep-traffic"])?;
-        ensure!(stopped.stderr.contains("for which this host relays"), "{stopped}");
+        ensure!(
+            stopped.stderr.contains("this host relays for others"),
+            "{stopped}"
+        );
         says(
             left,
             &["doctor"],

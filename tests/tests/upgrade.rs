@@ -110,7 +110,9 @@ fn check_sample(host: &Host) -> Result<()> {
 /// Returns the path and type of each value. Keys with digits are names of things, of which only the prefix counts.
 fn shape(path: &str, value: &Value) -> BTreeSet<String> {
     let field = |(key, inner): (&String, &Value)| {
-        let is_name = |part: &&str| part.len() >= 8 && part.contains(char::is_numeric);
+        // The colons of a peer name split it into bytes.
+        let is_byte = |part: &str| part.len() == 2 && u8::from_str_radix(part, 16).is_ok();
+        let is_name = |part: &&str| is_byte(part) || part.len() >= 8 && part.contains(char::is_numeric);
         let prefix = Vec::from_iter(key.split([':', '/']).take(2).take_while(|part| !is_name(part)));
         shape(&format!("{path}/{}", prefix.join(":")), inner)
     };
