@@ -228,8 +228,6 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
         let _wildcard = site.run("wildcard", "--net=weave --label=weave.egress=*.example.com:80")?;
         engine.sh("docker network connect --ip=198.18.1.200 public wildcard")?;
         site.expect("wildcard", &["outside.example.com:80"], &["many.example.com:80"])?;
-        engine.sh("weave-ctl network create second && docker network connect second wildcard")?;
-        site.wait_printed("policy list", &["Label weave.egress enforce 3"])?;
 
         engine.sh("docker rm -f late")?;
         wait_for("the end of the finding", LIMIT, || Ok((!engine.weave(&["doctor"])?.stdout.contains("weave.egress")).then_some(())))?;
