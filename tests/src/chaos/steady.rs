@@ -50,7 +50,7 @@ weave policy delete policy-$n || ! weave policy list | grep policy-$n
 weave invite --withdraw "$(weave invite --token-only)"
 weave invite --expires 1m"#;
 
-/// What is measured on each host, with the growth that still counts as flat. Memory is anonymous memory: the program's own
+/// Metrics of each host, with the growth that still counts as flat. Memory is anonymous memory: the program's own
 /// pages come and go with the machine's load. The daemon's tolerance covers the hour of flows that it keeps.
 const GAUGES: [(&str, u32); 8] = [
     ("daemon kB", 1024),

@@ -1,4 +1,4 @@
-//! What a page tells its reader to do.
+//! Parser for the commands, files and expected output on a page of the manual.
 //!
 //! | in the page | meaning |
 //! |---|---|

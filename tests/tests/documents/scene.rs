@@ -1,4 +1,4 @@
-//! What a page expects its reader to have: servers on the internet, with systemd, Docker and weave's package.
+//! Test environment for the guides: servers on the internet, with systemd, Docker and weave's package.
 
 use std::fs;
 use std::net::Ipv4Addr;

@@ -22,7 +22,7 @@ use weave_types::name::PeerName;
 use crate::inventory::NO_CONTAINER;
 use crate::start::STOPPED;
 
-/// What uses addresses on this host now.
+/// Container ports and bridge addresses that this host has now.
 pub struct Interfaces {
     ports: Vec<Link>,
     on_bridge: Vec<Cidr>,

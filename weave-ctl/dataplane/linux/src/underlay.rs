@@ -177,7 +177,7 @@ pub async fn forget_mtu_below(nl: &Netlink, flow: Flow, bytes: u32) -> Result<Op
 }
 
 /// Returns whether the kernel accepts packets to this address as its own.
-pub async fn is_local(nl: &Netlink, address: IpAddr) -> bool {
+pub(crate) async fn is_local(nl: &Netlink, address: IpAddr) -> bool {
     let route = look_up(nl, "find a route", Flow::to(address)).await;
     matches!(route, Ok(Some(route)) if route.header.kind == RouteType::Local)
 }

@@ -11,7 +11,7 @@ use tokio::process::Command;
 /// Maximum output of a command, in bytes.
 const MAX_OUTPUT: usize = 4 << 20;
 
-/// How a command has ended.
+/// Outcome of a command.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Ending {
     Complete,

@@ -1,6 +1,6 @@
 //! The archive of `weave bugreport` (cli.md 4.18).
 //!
-//! It contains only the output of the commands in `SOURCES`. Each runs as a process of its own, so that a hung daemon,
+//! The archive contains only the output of the commands in `SOURCES`. Each runs as a process of its own, so that a hung daemon,
 //! Docker or kernel call costs only its own file.
 
 mod capture;
