@@ -370,7 +370,7 @@ impl State {
             let is_new = self.tables != tables || world.has_other_names_than(&self.world);
             let flags = if is_new { None } else { flags };
             self.restore_lookups(&enforcer, world);
-            block_in_place(|| self.recall_names(&mut enforcer, world, &tables))?;
+            self.recall_names(nl, &mut enforcer, world, &tables).await?;
             let failed =
                 block_in_place(|| self.write(&mut enforcer, world, (tables, flags), (ports, &exits)))?;
             // Further connections may have been accepted meanwhile.

@@ -63,11 +63,7 @@ impl State {
             .filter(|ifindex| enforcer.names.is_almost_full(*ifindex))
             .collect();
         sweep(nl, enforcer, rules, full).await?;
-        let resolved = without_this_host(nl, &self.world, &opening.resolved).await;
-        for ifindex in ports {
-            enforcer.names.add(rules, ifindex, &resolved, opening.ttl)?;
-        }
-        Ok(())
+        open_at(nl, enforcer, rules, &ports, &opening.resolved, opening.ttl).await
     }
 
     /// Closes the addresses that have expired and are not in use.
@@ -100,8 +96,9 @@ impl State {
 
     /// Gives ports with new rules the names that their containers have resolved before, so that connections which the rules
     /// allow survive the change.
-    pub(super) fn recall_names(
+    pub(super) async fn recall_names(
         &self,
+        nl: &Netlink,
         enforcer: &mut Enforcer,
         world: &World,
         tables: &Tables,
@@ -134,15 +131,35 @@ impl State {
                 }
             }
             resolved.retain(|one| rules.has(&one.name));
-            enforcer.names.add(
+            let resolved = Vec::from_iter(resolved);
+            open_at(
+                nl,
+                enforcer,
                 (world, tables),
-                *ifindex,
-                &Vec::from_iter(resolved),
+                &[*ifindex],
+                &resolved,
                 Duration::ZERO,
-            )?;
+            )
+            .await?;
         }
         Ok(())
     }
+}
+
+/// Opens the addresses of names at some ports, except those that no outside name may open.
+async fn open_at(
+    nl: &Netlink,
+    enforcer: &mut Enforcer,
+    rules: (&World, &Tables),
+    ports: &[u32],
+    resolved: &[Resolution],
+    ttl: Duration,
+) -> anyhow::Result<()> {
+    let resolved = without_this_host(nl, rules.0, resolved).await;
+    for ifindex in ports {
+        enforcer.names.add(rules, *ifindex, &resolved, ttl)?;
+    }
+    Ok(())
 }
 
 async fn sweep(
