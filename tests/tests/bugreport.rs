@@ -189,8 +189,14 @@ fn a_bug_report_does_not_wait_for_a_hung_daemon_or_replace_a_file() {
             "{output}"
         );
         host.weave(&["bugreport", &file])?.fails_with(1)?;
-        host.sh(&format!("tar -xzOf {file} | grep 'report.txt: timed out'"))
-            .map(drop)
+        for line in [
+            "report.txt: timed out",
+            "version.txt: complete",
+            "options.txt: complete",
+        ] {
+            host.sh(&format!("tar -xzOf {file} | grep '{line}'"))?;
+        }
+        Ok(())
     });
 }
 

@@ -36,7 +36,7 @@ pub(super) async fn bugreport(args: BugreportArgs, env: &Env) -> Outcome {
     if !is_stdout && path.exists() {
         bail!("{} already exists: name another file.", path.display());
     }
-    note(&format!("Collecting for up to {} s...", args.timeout.0.as_secs()));
+    note("Collecting...");
     let report = weave_facts::bugreport::collect(args.timeout.0, env).await?;
     if !report.gaps.is_empty() {
         note(&format!("Missing or incomplete:\n  {}", report.gaps.join("\n  ")));

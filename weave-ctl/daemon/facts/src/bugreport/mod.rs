@@ -58,6 +58,11 @@ const SOURCES: &[(&str, &str)] = &[
     ("kernel/settings.txt", r"sysctl --all --pattern \.(forwarding|rp_filter|disable_ipv6|gc_thresh3|nf_conntrack_(count|max)|bridge-nf-call-.*)$"),
 ];
 
+/// Commands that stop waiting for a hung daemon after 5 s, and then print what they know without it.
+const SELF_LIMITED: [&str; 2] = ["weave version --verbose", "weave options"];
+/// Shortest time limit for those commands.
+const MIN_SELF_LIMITED: Duration = Duration::from_secs(30);
+
 /// Collected state of a host.
 #[derive(Debug)]
 pub struct BugReport {
@@ -67,16 +72,23 @@ pub struct BugReport {
     pub gaps: Vec<String>,
 }
 
-/// Runs all commands at once, for at most `limit`.
+/// Runs all commands at once. Those that can hang get `limit`.
 ///
 /// # Errors
 /// If this program cannot find its own file. A command that fails only leaves a gap.
 pub async fn collect(limit: Duration, env: &Env) -> Result<BugReport, Failure> {
     let weave = std::env::current_exe().map_err(|error| failure!("cannot find weave-ctl: {error}"))?;
     let redactor = Redactor::new(redact::passwords(env)).map_err(Failure::error)?;
+    let limit_for = |line| {
+        if SELF_LIMITED.contains(line) {
+            limit.max(MIN_SELF_LIMITED)
+        } else {
+            limit
+        }
+    };
     let captures = SOURCES
         .iter()
-        .map(|(_, line)| capture(command(line, &weave), limit));
+        .map(|(_, line)| capture(command(line, &weave), limit_for(line)));
     let mut files = Vec::new();
     let mut index = Vec::new();
     let mut gaps = Vec::new();
