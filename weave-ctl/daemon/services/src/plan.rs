@@ -126,7 +126,8 @@ impl Planner<'_> {
         }
         let no_address = match service.kind {
             Kind::Import => {
-                "this host has no address on the weave network: run 'weave expose --for-services'"
+                "this host has no address on the weave network: run 'weave expose --for-services', \
+                 unless 'weave doctor' says that the host is on hold or has no lease"
             }
             Kind::Export | Kind::Route => "this host has no such address or interface at present",
         };

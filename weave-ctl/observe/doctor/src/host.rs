@@ -240,7 +240,7 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
                     repairs.latest
                 ),
             )
-            .why("containers are disconnected for a moment each time; the cause is often a network manager")
+            .why("containers are disconnected for a moment each time; the cause is often a network manager, but one such repair is normal after 'weave reset' and 'weave restore'")
             .run("configure that program to ignore the interfaces weave*, vethw* and vxlan-*: see docs/reference/repair.md"),
         );
     }

@@ -171,8 +171,15 @@ impl ClusterView {
         for one in &self.elsewhere {
             known.extend(one.addresses.iter().map(|address| (*address, one.end.folded())));
         }
+        let node_at = |address| {
+            let (node, _) = self.kubernetes.as_ref()?.node(address)?;
+            Some(End::named(Kind::Host, &node.name))
+        };
         summed(aggregates, |end| match end.name.parse() {
-            Ok(address) if end.kind == Kind::Outside => known.get(&address).unwrap_or(end).clone(),
+            Ok(address) if end.kind == Kind::Outside => {
+                let named = known.get(&address).cloned().or_else(|| node_at(address));
+                named.unwrap_or_else(|| end.clone())
+            }
             _ => end.folded(),
         })
     }

@@ -49,9 +49,11 @@ function serviceGraph(data, network) {
 function describeOutside(node) {
   const names = [...node.names], words = OUTSIDE_KINDS[node.end.kind] ?? OUTSIDE_KINDS.outside;
   const name = nameOrCount(names, ...words);
+  // A host can have one box for each role.
+  const caption = { outside: node.role, host: `host, as ${node.role}` }[node.end.kind] ?? words[0];
   return {
     name, title: name, words: names.join(' '),
-    lines: [names.length > 1 ? `${node.role}s` : node.end.kind === 'outside' ? node.role : words[0]],
+    lines: [names.length > 1 ? `${node.role}s` : caption],
     details: () => [{ heading: words[1], rows: names.map(title => ({ title })) }],
   };
 }
