@@ -174,7 +174,13 @@ fn a_host_moves_to_a_new_machine_only_when_the_original_is_gone() {
         lab.link(original, false)?;
         restore(machine, &file)?;
         client.wait_ping(machine.attached("moved")?.1)?;
-        ensure!(machine.report()?.dns.context("no DNS")?.ttl == 7);
+        let report = machine.report()?;
+        ensure!(
+            report.router.nick_name == "h3",
+            "the host is now called {}",
+            report.router.nick_name
+        );
+        ensure!(report.dns.context("no DNS")?.ttl == 7);
         Ok(())
     });
 }

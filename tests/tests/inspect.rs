@@ -367,10 +367,18 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
             answering.recv(&mut [0])?;
             answering.send_to(b"!", (client.ip, 40000))?;
             asking.recv(&mut [0])?;
+            // Nor is a test, although the server's host can't tell it from other connections.
+            host.weave(&["expose"])?.ok()?;
+            host.weave(&["ping", &format!("{}:22", server.ip)])?.ok()?;
             wait_text(
                 host,
                 "flows",
-                &["5432/tcp allowed", "23/tcp no reply", "5301/udp"],
+                &[
+                    "5432/tcp allowed",
+                    "23/tcp no reply",
+                    "5301/udp",
+                    "22/tcp allowed",
+                ],
             )?;
             let text = wait_for("a suggestion for which all hosts have answered", LIMIT, || {
                 let text = host.weave(&["policy", "suggest", "default"])?.ok()?;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
+use weave_api_types::v1::policy::ConnectionVerdict;
 use weave_mesh::records::Provenance;
 use weave_mesh::records::Standing;
 use weave_types::name::PeerName;
@@ -239,6 +240,10 @@ fn on_node(cluster: &Cluster) -> World {
 }
 
 fn is_allowed(cluster: &Cluster, from: &str, to: &str, port: &str) -> bool {
+    !verdict(cluster, from, to, port).denied
+}
+
+fn verdict(cluster: &Cluster, from: &str, to: &str, port: &str) -> ConnectionVerdict {
     let mut world = world(cluster);
     cluster.add_services(&mut world);
     let question = (from, to, port.parse().unwrap());
@@ -249,7 +254,7 @@ fn is_allowed(cluster: &Cluster, from: &str, to: &str, port: &str) -> bool {
         &[],
         |_| unreachable!(),
     );
-    !reply.unwrap().denied
+    reply.unwrap()
 }
 
 #[test]
@@ -346,6 +351,69 @@ fn a_node_port_is_closed_unless_no_backend_can_be_denied() {
         let chains = crate::kubernetes::node_ports::chains(&on_node(&cluster), "weave").unwrap();
         assert_eq!(chains.contains("{ 6 . 2000 } goto denied"), !expected, "{chains}");
     }
+}
+
+#[test]
+fn a_local_node_port_works_only_on_the_nodes_of_its_endpoints() {
+    let node = |name, address| {
+        let status = json!({"addresses": [{"type": "InternalIP", "address": address}]});
+        (Kind::Node, json!({"metadata": {"name": name}, "status": status}))
+    };
+    let on = |node, mut pod: Value| {
+        pod["spec"] = json!({"nodeName": node});
+        (Kind::Pod, pod)
+    };
+    let metadata = json!({"namespace": "y", "name": "s", "labels": {"kubernetes.io/service-name": "s"}});
+    let spec = json!({"selector": {"app": "web"}, "externalTrafficPolicy": "Local", "ports": [{"port": 80, "nodePort": 2000}]});
+    let slice =
+        json!({"metadata": metadata, "ports": [{"port": 80}], "endpoints": [{"addresses": ["10.0.0.2"]}]});
+    let cluster = cluster_with(&[
+        node("a", "192.168.0.1"),
+        node("b", "192.168.0.2"),
+        node("c", "192.168.0.3"),
+        on("a", pod("client", "client", "10.0.0.1")),
+        on("b", pod("web", "web", "10.0.0.2")),
+        (Kind::Service, json!({"metadata": metadata, "spec": spec})),
+        (Kind::EndpointSlice, slice),
+    ]);
+    assert!(is_allowed(&cluster, "client", "192.168.0.2", "2000"));
+    let elsewhere = verdict(&cluster, "client", "192.168.0.3", "2000");
+    assert!(
+        elsewhere.denied && elsewhere.to_string().contains("externalTrafficPolicy"),
+        "{elsewhere}"
+    );
+}
+
+#[test]
+fn a_container_on_two_networks_counts_once() {
+    let mut world = world(&cluster_with(&[
+        to_db(),
+        (Kind::Pod, pod("db", "db", "10.0.0.1")),
+    ]));
+    let mut second = world.holders.values().next().unwrap().clone();
+    second.instance = second.instance.wrapping_add(1);
+    world.holders.insert([10, 1, 0, 1].into(), second);
+    let listed = crate::explain::list(&world, &BTreeMap::new(), |_| Some((String::new(), 0)));
+    let counts = listed
+        .iter()
+        .filter_map(|row| Some(row.effect.as_ref()?.containers));
+    assert_eq!(Vec::from_iter(counts), [1]);
+}
+
+#[test]
+fn a_rule_with_three_differences_is_no_near_miss() {
+    let rule = "ingress: [{from: [{podSelector: {matchLabels: {a: b, c: d}}}], ports: [{port: 80}]}]";
+    let cluster = cluster_with(&[
+        (Kind::NetworkPolicy, policy(rule).source),
+        (Kind::Pod, pod("db", "db", "10.0.0.1")),
+        (Kind::Pod, pod("web", "web", "10.0.0.2")),
+    ]);
+    let has_near_miss = |port| {
+        let sides = verdict(&cluster, "web", "db", port).sides;
+        sides.iter().any(|side| side.near_miss.is_some())
+    };
+    assert!(has_near_miss("80"));
+    assert!(!has_near_miss("81"));
 }
 
 #[test]

@@ -400,6 +400,18 @@ mod tests {
     }
 
     #[test]
+    fn exposed_ports_are_pending_before_the_start_if_all_are_to_be_published() {
+        for publishes_all in [false, true] {
+            let text = format!(
+                r#"{{"Id":"a","Config":{{"ExposedPorts":{{"80/tcp":{{}}}}}},"HostConfig":{{"PublishAllPorts":{publishes_all}}}}}"#
+            );
+            let container: DockerContainer = serde_json::from_str(&text).unwrap();
+            let is_pending = |port: &PublishedPort| port.is_pending() && port.target.number == 80;
+            assert_eq!(container.published.iter().any(is_pending), publishes_all);
+        }
+    }
+
+    #[test]
     fn a_container_without_networks_has_no_endpoints() {
         let text = r#"{"Id":"a","Name":"/x","NetworkSettings":{"Networks":null}}"#;
         let container: DockerContainer = serde_json::from_str(text).unwrap();
