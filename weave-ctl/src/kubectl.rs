@@ -25,6 +25,8 @@ use crate::{Command, Env, Failure, Outcome, dispatch, note, output, parse};
 const PORT: u16 = 6784;
 /// Maximum number of connections that are relayed at once.
 const MAX_CONNECTIONS: usize = 64;
+/// Commands of the plugin.
+const COMMANDS: [&str; 7] = ["ls", "flows", "ping", "doctor", "map", "top", "policy"];
 const USAGE: &str = "\
 Usage: kubectl weave [--context=NAME] [--kubeconfig=FILE] COMMAND
 
@@ -51,7 +53,27 @@ pub(crate) fn run(args: &[String]) -> Outcome {
     let forward = Forward::start(&options)?;
     // Variables are meant for a daemon on the workstation itself.
     let env = Env::from_lookup(|name| (name == "WEAVE_HTTP_ADDR").then(|| forward.address.to_string()));
-    dispatch(command, &env, args)
+    dispatch(command, &env, args).map_err(|mut failure| {
+        failure.text = advice(&failure.text);
+        failure
+    })
+}
+
+/// Returns advice with the commands in it as the user can type them: through kubectl, if this program is its plugin.
+pub(crate) fn advice(text: &str) -> String {
+    if is_plugin() {
+        through_kubectl(text)
+    } else {
+        text.to_owned()
+    }
+}
+
+fn through_kubectl(text: &str) -> String {
+    let mut text = text.replace("'weave hosts'", "'kubectl get nodes'");
+    for name in COMMANDS {
+        text = text.replace(&format!("'weave {name}"), &format!("'kubectl weave {name}"));
+    }
+    text
 }
 
 /// Returns the options for kubectl, and the command.
@@ -70,11 +92,23 @@ fn split(args: &[String]) -> Result<(Vec<String>, Command), Failure> {
         }
     }
     match words.first().map(String::as_str) {
-        Some("ls" | "flows" | "ping" | "doctor" | "map" | "top" | "policy") => {}
+        Some(name) if COMMANDS.contains(&name) => {}
         Some("help" | "--help" | "-h") => return Err(Failure::new(0, USAGE)),
         _ => return Err(Failure::error(USAGE)),
     }
-    let mut command = parse(&words)?;
+    let names_namespace = |word: &String| {
+        matches!(
+            word.split('=').next(),
+            Some("-n" | "--namespace" | "-A" | "--all-namespaces")
+        )
+    };
+    let mut command = match parse(&words) {
+        Err(_) if words.iter().any(names_namespace) => bail!(
+            "'kubectl weave' covers all namespaces. To choose one, make it part of the name, as in 'kubectl weave ls shop' or \
+             'kubectl weave ping shop/client web:80'."
+        ),
+        parsed => parsed?,
+    };
     match &mut command {
         Command::Doctor(args) if args.fix => {
             bail!("'kubectl weave' repairs nothing: run 'weave doctor --fix' in weave's pod on the node.")
@@ -210,5 +244,19 @@ mod tests {
         for line in ["reset", "doctor --fix", "policy delete a"] {
             assert!(split(line).is_err(), "{line}");
         }
+        for line in ["ls -A", "ping -n shop a b:80"] {
+            assert!(
+                split(line).is_err_and(|failure| failure.text.contains("all namespaces")),
+                "{line}"
+            );
+        }
+    }
+
+    #[test]
+    fn advice_names_commands_that_work_on_a_workstation() {
+        assert_eq!(
+            through_kubectl("see 'weave ls' and 'weave hosts', then 'kubectl weave flows'"),
+            "see 'kubectl weave ls' and 'kubectl get nodes', then 'kubectl weave flows'"
+        );
     }
 }

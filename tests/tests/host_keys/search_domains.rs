@@ -30,6 +30,19 @@ fn wait_resolved(engine: &Engine<'_>, container: &str, name: &str, expected: Ipv
     })
 }
 
+/// Waits until the verdict of `policy check` on a name contains a text.
+fn wait_checked(engine: &Engine<'_>, container: &str, name: &str, expected: &str) -> Result<()> {
+    wait_for(&format!("{expected} in the verdict on {name}"), LIMIT, || {
+        let output = engine.weave(&["policy", "check", container, &format!("{name}:80")])?;
+        let is_outside = output.stdout.contains("198.51.100.");
+        ensure!(
+            output.stdout.contains(expected) && is_outside == expected.starts_with("198"),
+            "{output}"
+        );
+        Ok(Some(()))
+    })
+}
+
 #[test]
 #[ignore = "needs root"]
 fn a_member_hides_no_outside_name_through_a_search_list() {
@@ -74,11 +87,17 @@ fn a_member_hides_no_outside_name_through_a_search_list() {
         wait_resolved(&engine, "sandbox", "example.dev", OUTSIDE)?;
         let found = engine.sh("docker exec sandbox busybox nslookup example.dev.weave.local. || true")?;
         ensure!(!found.contains(&own[0].to_string()), "{found}");
-        let verdict = engine.sh("weave-ctl policy check sandbox example.dev.:80")?;
-        ensure!(verdict.contains(&OUTSIDE.to_string()), "{verdict}");
-        let verdict = engine.sh("weave-ctl policy check plugin example.dev:80 2>&1")?;
-        ensure!(verdict.contains("write 'example.dev.'"), "{verdict}");
+        for name in ["example.dev", "example.dev."] {
+            wait_checked(&engine, "sandbox", name, &OUTSIDE.to_string())?;
+        }
+        for name in ["example.dev", "example.dev.", "intranet", "wiki.eng"] {
+            wait_checked(&engine, "plugin", name, &OUTSIDE.to_string())?;
+        }
+        wait_checked(&engine, "plugin", "cache", "ingress of")?;
+        wait_checked(&engine, "plugin", "unknown", &WILDCARD.to_string())?;
+
         admin.weave(&["grant", "h2", "--domain", "intranet"])?.ok()?;
-        wait_resolved(&engine, "plugin", "intranet", own[2])
+        wait_resolved(&engine, "plugin", "intranet", own[2])?;
+        wait_checked(&engine, "plugin", "intranet", "ingress of")
     });
 }

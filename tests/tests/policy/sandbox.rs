@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use socket2::SockRef;
 use weave_tests::echo::Server;
 use weave_tests::engine::{Engine, GATEWAY, need};
@@ -98,6 +98,93 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
     });
 }
 
+/// Returns policies that let the containers with this label `app` reach some domains, and nothing else.
+fn only_names(app: &str, domains: &[&str]) -> [Value; 2] {
+    let subject = json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": app}}}});
+    let rule = json!({"action": "Accept", "to": [{"domainNames": domains}]});
+    let spec = json!({"tier": "Admin", "priority": 1, "subject": subject, "egress": [rule]});
+    let names = json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "names"}, "spec": spec});
+    [
+        names,
+        network_policy(app, app, json!({"policyTypes": ["Egress"]})),
+    ]
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_new_rule_opens_earlier_lookups_unless_they_lead_to_the_host() {
+    plan(1).test("pol-recall", |lab| {
+        let site = Site::start(lab)?;
+        let host = site.engine.host();
+        host.sh("ip route add local 198.18.1.0/24 dev lo")?;
+        let early = site.run("early", &format!("--net=weave --dns={}", site.outside.address()))?;
+        site.expect("early", &["example.org:443", "many.example.com:443"], &[])?;
+
+        apply(host, &only_names("early", &["example.org", "*.example.com"]))?;
+        site.expect("early", &[&format!("{SITE}:443")], &[&format!("{OTHER}:443")])?;
+        check_closed(&early.netns, &["198.18.1.1:443"])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_tools_take_a_name_for_what_the_source_gets() {
+    plan(1).test("pol-search", |lab| {
+        let site = Site::start(lab)?;
+        site.engine.sh("weave-ctl options set --ipalloc-default-subnet 10.32.0.0/13")?;
+        let _namesakes = ["wiki", "db", "cache"]
+            .map(|name| site.run(name, "--net=weave"))
+            .into_iter()
+            .collect::<Result<Vec<_>>>()?;
+        let label =
+            format!("--label=weave.egress=wiki.example.com:443,mail.example.com:443,example.org:443,cache:80,{OTHER}:443");
+        let hosts = format!("--add-host=db:{OTHER}");
+        site.engine.run_with(
+            "box",
+            &[
+                "--name=box",
+                "--net=weave",
+                "--dns-search=example.com",
+                &label,
+                &hosts,
+            ],
+        )?;
+
+        site.wait_printed(
+            "policy check box wiki:443",
+            &["wiki means wiki.example.com", "write default/wiki"],
+        )?;
+        site.engine.weave(&["policy", "check", "box", "example.org:443"])?.ok()?;
+        check_closed(&site.engine.netns_of("box")?, &[&format!("{SITE}:443")])?;
+        site.engine.weave(&["policy", "check", "box", "secret.example.org:443"])?.fails_with(2)?;
+        ensure!(!site.connects("box", "later.example.org:443")?, "an unlisted name works");
+        site.wait_printed("flows box", &["later.example.org"])?;
+        let flows = site.engine.weave(&["flows", "box"])?.ok()?;
+        ensure!(!flows.contains("wiki") && !flows.contains("secret"), "a check has counted as traffic: {flows}");
+        site.expect(
+            "box",
+            &["wiki:443", "mail:443", "db:443", "cache:80"],
+            &["wiki:80", "mail:80", "db:80", "cache:443"],
+        )?;
+        ensure!(!site.dns.has_seen("cache") && !site.dns.has_seen("secret"), "an unlisted name has left the host");
+
+        // Each client reaches only the server that it gets for the name `db`, which is never the container of that name.
+        site.engine.sh("docker network create side && weave-ctl network create own")?;
+        let _on_bridge = site.run("on-bridge", "--net=side --network-alias=db")?;
+        let _on_own = site.run("on-own", "--net=own --network-alias=db")?;
+        let _linked = site.run("linked", "--net=weave --link=wiki:db")?;
+        let _mixed = site.run("mixed", "--net=side")?;
+        site.engine.sh("docker network connect weave mixed")?;
+        let _apart = site.run("apart", "--net=own")?;
+        apply(site.engine.host(), &[network_policy("db", "db", json!({"policyTypes": ["Ingress"]}))])?;
+        site.wait_printed("policy check linked default/db:80", &["denied"])?;
+        for client in ["linked", "mixed", "apart"] {
+            site.expect(client, &["db:80"], &[])?;
+        }
+        site.wait_printed("policy check apart wiki:80", &["can't look up wiki"])
+    });
+}
+
 /// Looks a name up, and connects to the last address of the answer.
 fn look_up_and_connect(socket: &UdpSocket, name: &str) -> Result<()> {
     let mut answer = [0; 512];
@@ -119,12 +206,12 @@ fn no_connection_is_denied_however_often_the_addresses_of_a_name_change() {
     plan(1).test("pol-names", |lab| {
         let site = Site::start(lab)?;
         let host = site.engine.host();
-        let subject = json!({"pods": {"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "quiet"}}}});
-        let spec = json!({"tier": "Admin", "priority": 1, "subject": subject, "egress": [{"action": "Accept", "to": [{"domainNames": ["*.example.com"]}]}]});
-        let names = json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "names"}, "spec": spec});
-        apply(host, &[names, network_policy("quiet", "quiet", json!({"policyTypes": ["Egress"]}))])?;
+        apply(host, &only_names("quiet", &["*.example.com"]))?;
         let quiet = site.run("quiet", "--net=weave")?;
-        let busy = site.run("busy", "--net=weave --label=weave.egress=*.example.com:443,example.org:443")?;
+        let busy = site.run(
+            "busy",
+            "--net=weave --label=weave.egress=*.example.com:443,example.org:443",
+        )?;
         site.expect("quiet", &["many.example.com:443"], &[])?;
         site.expect("busy", &["example.org:443"], &[])?;
         let lasting = reach(&busy.netns, &format!("{SITE}:443"))?;

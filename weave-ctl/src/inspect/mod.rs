@@ -5,6 +5,7 @@ mod flows;
 mod hosts;
 mod ls;
 mod map;
+mod meaning;
 mod names;
 mod picture;
 mod ping;

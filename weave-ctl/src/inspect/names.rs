@@ -10,6 +10,7 @@ use weave_inspect::resolve::Unresolved;
 use weave_inspect::services::{Broken, Call};
 use weave_policy::workload::Port;
 
+use super::meaning::{Meaning, group_by_meaning};
 use crate::{Env, Failure, container, note};
 
 /// Time limit for a lookup without which a command still works.
@@ -43,13 +44,6 @@ pub(super) async fn canonical(text: &str, view: &ClusterView, env: &Env) -> Stri
         .unwrap_or_default();
     let address = records.iter().flat_map(|record| record.networks()).next();
     address.map_or_else(|| text.to_owned(), |address| address.ip().to_string())
-}
-
-/// Tells the user if programs may not find a server under the name that a command has been given.
-pub(super) fn note_caveat(view: &ClusterView, text: &str, server: Option<&Container>) {
-    if let Some(caveat) = server.and_then(|server| view.lookup_caveat(text, server)) {
-        note(&format!("NOTE: {caveat}"));
-    }
 }
 
 /// Returns the error for a name that selects nothing.
@@ -94,23 +88,44 @@ impl<'a> Resolver<'a> {
         port: Port,
     ) -> Result<Vec<CheckConnection>, Failure> {
         let clients = self.resolve(from, None).await?;
-        let near = clients.first().map(|client| client.end.namespace.as_str());
-        let mut to = to.to_owned();
         // The daemon follows a ClusterIP itself.
-        if to.parse::<IpAddr>().is_err() {
-            let view = self.view().await?;
-            let near = near.unwrap_or_default();
-            to = view.follow_aliases(&to, near).to_owned();
-            if let Some(call) = view.call(&to, near, port) {
-                let connections = call.and_then(|call| to_backends(view, &call, (from, &clients), port));
-                return connections.map_err(|broken| failure!("{}. See '{}'.", broken.what, broken.run));
-            }
+        if to.parse::<IpAddr>().is_ok() {
+            return self
+                .connections_to((from, &clients), Meaning::literal(to), port)
+                .await;
         }
-        let servers = self.resolve(&to, near).await?;
-        if let Some(Ok(view)) = &self.view {
-            note_caveat(view, &to, servers.first().filter(|one| !one.addresses.is_empty()));
+        let daemon = self.env.client();
+        let view = self.view().await?;
+        let near = clients.first().map_or("", |client| &client.end.namespace);
+        let to = view.follow_aliases(to, near);
+        if let Some(call) = view.call(to, near, port) {
+            let connections = call.and_then(|call| to_backends(view, &call, (from, &clients), port));
+            return connections.map_err(|broken| failure!("{}. See '{}'.", broken.what, broken.run));
         }
-        let ends = pairs(&clients, &servers).into_iter();
+        let groups = group_by_meaning(&daemon, view, clients, to).await;
+        let mut all = Vec::new();
+        for (meaning, clients) in groups {
+            all.extend(self.connections_to((from, &clients), meaning, port).await?);
+        }
+        Ok(all)
+    }
+
+    /// Returns the connections from the replicas of `from` to a destination.
+    async fn connections_to(
+        &mut self,
+        (from, clients): (&str, &[Container]),
+        meaning: Meaning,
+        port: Port,
+    ) -> Result<Vec<CheckConnection>, Failure> {
+        let near = clients.first().map(|client| client.end.namespace.as_str());
+        let Meaning {
+            text: to,
+            mut servers,
+        } = meaning;
+        if servers.is_empty() {
+            servers = self.resolve(&to, near).await?;
+        }
+        let ends = pairs(clients, &servers).into_iter();
         Ok(ends
             .map(|(client, server)| connection((from, client), (&to, server), port))
             .collect())

@@ -11,10 +11,10 @@ use weave_inspect::messages::{ContainerState, Wanted};
 use weave_policy::workload::Port;
 
 use self::fault::Cause;
-use self::trace::{Attempt, ECHO, LaterView, Pair, Trace, UDP};
+use self::trace::{Attempt, ECHO, LaterView, Trace, UDP};
 use super::{names, query_cluster, wrapped};
 use crate::terminal::{Format, Terminal};
-use crate::{Env, Failure, Outcome, out};
+use crate::{Env, Failure, Outcome, kubectl, out};
 
 /// Exit status if the connection does not work.
 const FAILS: u8 = 2;
@@ -71,7 +71,12 @@ impl Attempt {
                 text += &Terminal::from_process()
                     .colour
                     .paint(Severity::Problem, &wrapped("FAILED  ", &fault.what));
-                text.extend(fault.run.iter().map(|step| wrapped("to do   ", step)));
+                text.extend(
+                    fault
+                        .run
+                        .iter()
+                        .map(|step| wrapped("to do   ", &kubectl::advice(step))),
+                );
             }
         }
         text
@@ -103,9 +108,8 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     let (to, port) = args.to;
     let to = names::canonical(&to, &view, env).await;
     let later = LaterView::default();
-    let pairs = Trace::new(&client, &view, &later).pairs(&from, &to, port);
+    let pairs = Trace::new(&client, &view, &later).pairs(&from, &to, port).await;
     if let Ok(pairs) = &pairs {
-        names::note_caveat(&view, &to, pairs.first().and_then(Pair::server));
         view = idle::open_paths(&client, view, wanted, pairs).await?;
     }
     let trace = Trace::new(&client, &view, &later);

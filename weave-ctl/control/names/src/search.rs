@@ -59,6 +59,23 @@ impl SearchList {
         }
     }
 
+    /// Returns the names that a resolver tries for `name`, in its order, in lower case and without a final dot.
+    #[must_use]
+    pub fn candidates(&self, name: &str) -> Vec<String> {
+        let name = name.to_ascii_lowercase();
+        if let Some(absolute) = name.strip_suffix('.') {
+            return vec![absolute.to_owned()];
+        }
+        let mut all = Vec::from_iter(self.domains.iter().map(|domain| format!("{name}.{domain}")));
+        if name.matches('.').count() >= self.ndots.unwrap_or(1) {
+            all.insert(0, name);
+        } else {
+            all.push(name);
+        }
+        all.retain(|candidate| candidate.parse::<Hostname>().is_ok());
+        all
+    }
+
     /// Returns the names that an answer for `head` in the local `domain` may hide. Both are in lower case, without a final dot.
     #[must_use]
     pub fn hidden_by(&self, head: &str, domain: &str) -> Vec<OutsideName> {
@@ -108,5 +125,28 @@ impl Zone {
     #[must_use]
     pub fn has_exit(&self, asker: Asker) -> bool {
         View::of(self, asker).has_exit()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ndots_decides_whether_the_search_domains_come_first() {
+        for (options, name, expected) in [
+            ("", "Wiki", "wiki.a.example wiki.b.example wiki"),
+            ("", "wiki.eng", "wiki.eng wiki.eng.a.example wiki.eng.b.example"),
+            ("ndots:0", "wiki", "wiki wiki.a.example wiki.b.example"),
+            (
+                "ndots:2",
+                "wiki.eng",
+                "wiki.eng.a.example wiki.eng.b.example wiki.eng",
+            ),
+            ("ndots:2", "wiki.eng.", "wiki.eng"),
+        ] {
+            let search = SearchList::parse(&format!("search a.example b.example.\noptions {options}"));
+            assert_eq!(search.candidates(name).join(" "), expected);
+        }
     }
 }

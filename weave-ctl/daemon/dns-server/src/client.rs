@@ -1,4 +1,4 @@
-//! DNS client for `weave dns-lookup`.
+//! DNS client for `weave dns-lookup`, `weave ping` and `weave policy check`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -16,14 +16,27 @@ use weave_names::zone;
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: usize = 3;
 
+/// Effect of a container's query on WeaveDNS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Like a program's: it opens the addresses that rules allow, and appears in flows.
+    Real,
+    /// None, while a [`crate::dry_run::DryRun`] exists.
+    DryRun,
+}
+
 /// Returns the IPv4 addresses of a name, or its IPv6 addresses if there are none; no addresses if the name does not
 /// exist.
 ///
 /// # Errors
 /// If the server does not answer, refuses or fails.
 pub async fn lookup(server: SocketAddr, name: &Hostname) -> io::Result<Vec<IpAddr>> {
-    match query(server, name, wire::A).await? {
-        addresses if addresses.is_empty() => query(server, name, wire::AAAA).await,
+    lookup_at(server, name, Mode::Real).await
+}
+
+async fn lookup_at(server: SocketAddr, name: &Hostname, mode: Mode) -> io::Result<Vec<IpAddr>> {
+    match query(server, name, wire::A, mode).await? {
+        addresses if addresses.is_empty() => query(server, name, wire::AAAA, mode).await,
         addresses => Ok(addresses),
     }
 }
@@ -46,10 +59,11 @@ pub async fn lookup_with(
     servers: &[SocketAddr],
     name: &Hostname,
     limit: Duration,
+    mode: Mode,
 ) -> io::Result<Vec<IpAddr>> {
     let mut failure = "it has no DNS server".to_owned();
     for &server in servers {
-        failure = match timeout(limit, lookup(server, name)).await {
+        failure = match timeout(limit, lookup_at(server, name, mode)).await {
             Ok(Ok(addresses)) => return Ok(addresses),
             Ok(Err(error)) => format!("its DNS server {} fails: {error}", server.ip()),
             Err(_) => format!("its DNS server {} does not answer", server.ip()),
@@ -59,9 +73,10 @@ pub async fn lookup_with(
 }
 
 /// Queries like `dig`: over UDP, then over TCP if the answer was truncated.
-async fn query(server: SocketAddr, name: &Hostname, kind: u16) -> io::Result<Vec<IpAddr>> {
+async fn query(server: SocketAddr, name: &Hostname, kind: u16, mode: Mode) -> io::Result<Vec<IpAddr>> {
     let name = zone::wire(name.as_str()).ok_or(io::ErrorKind::InvalidInput)?;
-    let question = wire::query(&name, kind, None);
+    let udp_size = (mode == Mode::DryRun).then_some(crate::dry_run::MARK);
+    let question = wire::query(&name, kind, udp_size);
     let sockets = SocketPool::default();
     let mut response = Err(io::ErrorKind::TimedOut.into());
     for _ in 0..ATTEMPTS {
@@ -164,7 +179,10 @@ mod tests {
                 let answer = Message::error_msg(sent.id, sent.op_code, code);
                 udp.send_to(&answer.to_vec().unwrap(), from).await.unwrap();
             };
-            let (found, ()) = tokio::join!(query(udp.local_addr().unwrap(), &name, wire::A), serve);
+            let (found, ()) = tokio::join!(
+                query(udp.local_addr().unwrap(), &name, wire::A, Mode::Real),
+                serve
+            );
             assert_eq!(found.is_err(), is_error, "{code}");
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -14,7 +15,31 @@ use crate::answer::{Access, Client, ResponseBuilder, Verdict};
 use crate::egress::resolutions;
 use crate::server::{Handle, Shared};
 use crate::shadowing::{self, OutsideNames};
-use crate::wire::{self, Response, Transport};
+use crate::wire::{self, Query, Response, Transport};
+
+/// EDNS payload size, in bytes, that marks the queries of a dry run. No resolver uses it, and forwarders pass it on.
+pub(crate) const MARK: u16 = 1229;
+
+/// Number of dry runs in progress. At other times the mark has no effect, so a container can't hide its own queries with it.
+#[derive(Default)]
+pub(crate) struct DryRuns(AtomicUsize);
+
+impl DryRuns {
+    /// Returns whether a query belongs to a dry run.
+    pub(crate) fn include(&self, request: &[u8]) -> bool {
+        self.0.load(Ordering::Relaxed) > 0
+            && Query::read(request).is_ok_and(|query| query.udp_size == Some(MARK))
+    }
+}
+
+/// Guard that keeps the queries of [`crate::client::Mode::DryRun`] from having an effect, until it is dropped.
+pub struct DryRun<'a>(&'a DryRuns);
+
+impl Drop for DryRun<'_> {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 impl Shared {
     /// Returns the name in a sandbox's label that stands for the containers which `name` means. Applications know one container
@@ -71,6 +96,14 @@ impl Shared {
 }
 
 impl Handle {
+    /// Starts a dry run, in which the caller sends queries from the namespace of a container.
+    #[must_use]
+    pub fn dry_run(&self) -> DryRun<'_> {
+        let runs = &self.0.egress.dry_runs;
+        runs.0.fetch_add(1, Ordering::Relaxed);
+        DryRun(runs)
+    }
+
     /// Returns what a name of the cluster means to the container with the address `client`, under each name that its rules may
     /// have for it.
     #[must_use]

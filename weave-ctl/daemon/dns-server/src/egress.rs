@@ -14,6 +14,7 @@ use weave_policy::domains::{NameRules, Resolution, RestrictedClients};
 use weave_types::hostname::strip_domain;
 
 use crate::answer::{Verdict, put_error, put_servfail};
+use crate::dry_run::DryRuns;
 use crate::lookups::{Fate, Lookups};
 use crate::wire::{self, Query, Response, rcode};
 
@@ -68,6 +69,7 @@ pub(crate) struct Egress {
     clients: RwLock<Option<RestrictedClients>>,
     pub(crate) opener: OnceLock<mpsc::UnboundedSender<Opening>>,
     pub(crate) lookups: Lookups,
+    pub(crate) dry_runs: DryRuns,
 }
 
 impl Egress {
@@ -77,6 +79,7 @@ impl Egress {
             clients: RwLock::new(clients),
             opener: OnceLock::new(),
             lookups: Lookups::default(),
+            dry_runs: DryRuns::default(),
         }
     }
 
@@ -162,7 +165,8 @@ impl Egress {
             .min_by_key(|head| head.len())
             .unwrap_or(&name);
         // Resolvers make these queries by themselves.
-        if !is_listed(meant) && strip_domain(meant, "arpa").is_none() {
+        let is_automatic = is_listed(meant) || strip_domain(meant, "arpa").is_some();
+        if !is_automatic && !self.dry_runs.include(message) {
             self.lookups.report(client.address, meant, Fate::Refused);
         }
         let mut response = Vec::new();
@@ -178,7 +182,7 @@ impl Egress {
         request: &[u8],
         response: &mut Vec<u8>,
     ) {
-        let Some((name, answer)) = read(request, response) else {
+        let Some((name, answer)) = self.read(request, response) else {
             return;
         };
         let names = self
@@ -209,7 +213,7 @@ impl Egress {
     /// Remembers the addresses that an upstream server has given a container.
     pub(crate) fn record(&self, client: Option<IpAddr>, request: &[u8], response: &[u8]) {
         if let Some(client) = client
-            && let Some((name, answer)) = read(request, response)
+            && let Some((name, answer)) = self.read(request, response)
         {
             if answer.has_services {
                 self.lookups.report(client, &name, Fate::Referred);
@@ -218,13 +222,16 @@ impl Egress {
                 .add(client, resolutions(&name, &answer, Verdict::Forward));
         }
     }
-}
 
-/// Returns the name of a query, and its response if that has addresses or services.
-fn read(request: &[u8], response: &[u8]) -> Option<(String, Response)> {
-    let answer =
-        Response::read(response).filter(|answer| !answer.addresses.is_empty() || answer.has_services)?;
-    Some((wire::text(Query::read(request).ok()?.question?.name), answer))
+    /// Returns the name of a query, and its response if that has addresses or services. A dry run counts as having neither.
+    fn read(&self, request: &[u8], response: &[u8]) -> Option<(String, Response)> {
+        if self.dry_runs.include(request) {
+            return None;
+        }
+        let answer =
+            Response::read(response).filter(|answer| !answer.addresses.is_empty() || answer.has_services)?;
+        Some((wire::text(Query::read(request).ok()?.question?.name), answer))
+    }
 }
 
 pub(crate) fn resolutions(name: &str, answer: &Response, verdict: Verdict) -> Vec<Resolution> {

@@ -322,6 +322,12 @@ impl Inspector {
     }
 
     async fn probe_here(&self, world: World, probe: Probe, asker: Asker) -> anyhow::Result<Outcome> {
+        if let Test::DryRunLookup(name) = &probe.test {
+            let Some(result) = self.dry_run_lookup(&world, probe.address, name).await else {
+                anyhow::bail!("no process tells how {} looks names up", probe.address);
+            };
+            return Ok(result.map_or_else(|error| Outcome::Unreachable(error.to_string()), Outcome::Found));
+        }
         if let Test::Check(mut request) = probe.test {
             // The asker's scope was checked for this address.
             request.from = probe.address.to_string();

@@ -495,6 +495,8 @@ pub struct Probe {
 pub enum Test {
     /// Asks the container's DNS servers for a name.
     Resolve(String),
+    /// Looks a name up as the container would, but opens no address, and adds no name to its flows.
+    DryRunLookup(String),
     /// Judges a connection from the probe's address, as only the container's own host can.
     Check(CheckConnection),
     /// Looks up the route to an address.
@@ -515,6 +517,16 @@ pub enum Test {
     /// Has the host open its path to an idle peer, as a packet would. The probe's address does not matter.
     #[schema(value_type = String)]
     OpenPath(weave_types::name::PeerName),
+}
+
+/// Result of a container's lookup.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = LookupResult)]
+pub struct Found {
+    /// Name that has the addresses, with any search domain and without a final dot; `None` for an entry of `/etc/hosts`.
+    pub name: Option<String>,
+    #[schema(value_type = Vec<schema::Ip>)]
+    pub addresses: Vec<IpAddr>,
 }
 
 /// Result of a [`Probe`].
@@ -544,6 +556,8 @@ pub enum Outcome {
     /// Addresses of a name; none if it does not exist.
     #[schema(value_type = Vec<schema::Ip>)]
     Resolved(Vec<IpAddr>),
+    /// Result of [`Test::DryRunLookup`]; no addresses if the name does not exist.
+    Found(Found),
     /// Result of [`Test::Check`].
     Checked(Box<ConnectionVerdict>),
     /// The path is being opened.

@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use socket2::{Domain, Protocol, Socket, Type};
 use weave_common::policy::{TCP, UDP};
-use weave_dns_server::client;
+use weave_dns_server::client::{self, Mode};
 use weave_linux::container::Container;
-use weave_linux::{Netlink, namespaces, underlay};
+use weave_linux::{Netlink, Netns, namespaces, underlay};
+use weave_names::search::SearchList;
 use weave_policy::world::World;
+use weave_types::hostname::Hostname;
 
 use crate::inspector::Asker;
-use crate::messages::{Outcome, Probe, Test};
+use crate::messages::{Found, Outcome, Probe, Test};
 
 /// Time for which a connection is awaited. The kernel gives up on a neighbour after 3 s, which tells more than a timeout.
 const CONNECT: Duration = Duration::from_millis(3500);
@@ -21,6 +23,8 @@ const CONNECT: Duration = Duration::from_millis(3500);
 const ANSWER: Duration = Duration::from_millis(700);
 /// Time limit for one DNS server.
 const LOOKUP: Duration = Duration::from_secs(5);
+/// Time limit for all names of a search list.
+const SEARCH: Duration = Duration::from_secs(8);
 /// Maximum number of echo requests.
 const ECHOES: u8 = 5;
 /// Maximum number of listening sockets in an answer.
@@ -31,6 +35,7 @@ pub(crate) struct Resolver {
     /// Text of its `/etc/hosts`.
     hosts: String,
     pub(crate) servers: Vec<SocketAddr>,
+    search: SearchList,
 }
 
 impl Resolver {
@@ -45,6 +50,7 @@ impl Resolver {
         Ok(Self {
             hosts,
             servers: client::servers_in(&resolv_conf),
+            search: SearchList::parse(&resolv_conf),
         })
     }
 
@@ -58,6 +64,44 @@ impl Resolver {
                 .then_some(address)
         })
     }
+
+    /// Looks a name up as a program in the namespace `ns` would. Returns `None` if it doesn't exist.
+    ///
+    /// # Errors
+    /// If no name of the search list has addresses, and a server has failed.
+    pub(crate) async fn look_up(self, ns: &Netns, name: &str, mode: Mode) -> io::Result<Option<Found>> {
+        if let Some(address) = self.fixed_address(name) {
+            let addresses = vec![address];
+            return Ok(Some(Found {
+                name: None,
+                addresses,
+            }));
+        }
+        let candidates = self.search.candidates(name);
+        let search = move || async move {
+            let found = tokio::time::timeout(SEARCH, first_existing(&self.servers, candidates, mode)).await;
+            found.unwrap_or_else(|_| Err(io::Error::other("its DNS servers do not answer")))
+        };
+        ns.run_future(search).await.map_err(io::Error::other)?
+    }
+}
+
+async fn first_existing(servers: &[SocketAddr], names: Vec<String>, mode: Mode) -> io::Result<Option<Found>> {
+    let mut result = Ok(None);
+    for name in names {
+        let parsed = name.parse().map_err(io::Error::other)?;
+        match client::lookup_with(servers, &parsed, LOOKUP, mode).await {
+            Ok(addresses) if addresses.is_empty() => {}
+            Ok(addresses) => {
+                return Ok(Some(Found {
+                    name: Some(name),
+                    addresses,
+                }));
+            }
+            Err(error) => result = Err(error),
+        }
+    }
+    result
 }
 
 /// Opens the container of this host that has an address.
@@ -115,15 +159,16 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker)
             })
             .await?
         }
-        Test::OpenPath(_) | Test::Check(_) => anyhow::bail!("this test does not run in a container"),
+        Test::OpenPath(_) | Test::Check(_) | Test::DryRunLookup(_) => {
+            anyhow::bail!("this test does not run in a container")
+        }
         Test::Resolve(name) => {
-            let resolver = Resolver::of(container).await?;
-            if let Some(address) = resolver.fixed_address(&name) {
-                return Ok(Outcome::Resolved(vec![address]));
-            }
-            let name = name.parse()?;
-            let lookup = move || async move { client::lookup_with(&resolver.servers, &name, LOOKUP).await };
-            ns.run_future(lookup).await?.map(Outcome::Resolved)
+            name.parse::<Hostname>()?;
+            let found = Resolver::of(container)
+                .await?
+                .look_up(&ns, &name, Mode::Real)
+                .await;
+            found.map(|found| Outcome::Resolved(found.unwrap_or_default().addresses))
         }
         Test::SendLarge(to) => ns.run(move || echo(to, Size::PathMtu)).await?,
         Test::Listeners(protocol) => {

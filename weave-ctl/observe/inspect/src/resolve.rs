@@ -86,28 +86,17 @@ impl ClusterView {
         is_name && text.trim_end_matches('.').contains('.') && strip_domain(text, &self.domain).is_none()
     }
 
-    /// Returns a note if a command takes `text` for `server`, but a program's lookup of it may not.
+    /// Returns the containers with the addresses that a client has got for a name, and their replicas of that name. DNS leaves out
+    /// those that are paused or cut off, but a test should tell about them.
     #[must_use]
-    pub fn lookup_caveat(&self, text: &str, server: &Container) -> Option<String> {
-        let End { kind, name, .. } = &server.end;
-        if *kind != Kind::Container || self.kubernetes.is_some() || text == name {
-            return None;
-        }
-        if self.looks_outside(text) {
-            return Some(format!(
-                "{text} stands for {} here. To test the outside name, write '{text}.'",
-                server.end
-            ));
-        }
-        let has_label = |own: &String| own.split('.').next() == Some(text);
-        let example = server.dns_names.first()?;
-        let is_only_service = text == server.end.service && !server.dns_names.iter().any(has_label);
-        is_only_service.then(|| {
-            format!(
-                "programs can't look up {text}: they find {} as {example}",
-                server.end
-            )
-        })
+    pub fn containers_behind(&self, text: &str, addresses: &[IpAddr]) -> Vec<Container> {
+        let is_given = |one: &Container| addresses.iter().any(|address| one.has_address(*address));
+        let given = self.containers().filter(|one| is_given(one));
+        let services = BTreeSet::from_iter(given.map(|one| one.end.folded()));
+        let name = self.without_domain(text);
+        let is_replica = |one: &Container| one.is_called(name) && services.contains(&one.end.folded());
+        let all = self.containers().filter(|one| is_given(one) || is_replica(one));
+        all.cloned().collect()
     }
 
     /// Finds a host by nickname, peer name or weave address, optionally after `host:`. It is described like a container,
@@ -156,6 +145,13 @@ impl ClusterView {
         self.containers().filter(is_selected).collect()
     }
 
+    /// Returns the containers that have a name, in any namespace.
+    #[must_use]
+    pub fn containers_called(&self, text: &str) -> Vec<&Container> {
+        let name = self.without_domain(text);
+        self.containers().filter(|one| one.is_called(name)).collect()
+    }
+
     /// Returns what a name means as one end of a connection: a container, all replicas of a service, or else a host.
     ///
     /// If several namespaces have the name, `near` wins, then a container's own name, then a container on this host.
@@ -168,7 +164,7 @@ impl ClusterView {
             return Err(Unresolved::Unknown);
         }
         let name = self.without_domain(text);
-        let mut found = Vec::from_iter(self.containers().filter(|one| one.is_called(name)));
+        let mut found = self.containers_called(text);
         if found.is_empty() {
             let host = self
                 .host_called(text)

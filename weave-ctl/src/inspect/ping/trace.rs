@@ -22,6 +22,7 @@ use weave_types::hostname::Hostname;
 use self::policy::question;
 use super::fault::{Cause, Fault};
 use crate::client::Client;
+use crate::inspect::meaning::{Meaning, group_by_meaning};
 use crate::inspect::{TIMEOUT, call, latency, names, query_cluster};
 
 pub(super) const ECHO: Port = Port {
@@ -45,10 +46,6 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    pub(super) fn server(&self) -> Option<&Container> {
-        self.server.as_ref()
-    }
-
     /// Returns the names of the client's host and the server's.
     pub(super) fn hosts(&self) -> Option<[&str; 2]> {
         Some([&self.client.host, &self.server.as_ref()?.host])
@@ -131,17 +128,31 @@ impl<'a> Trace<'a> {
 
     /// Returns the connections to test: from the first source to every destination, and from every other source to the
     /// first destination. That covers each replica without a quadratic number of probes.
-    pub(super) fn pairs(&self, from: &str, to: &str, port: Port) -> Result<Vec<Pair>, Fault> {
+    pub(super) async fn pairs(&self, from: &str, to: &str, port: Port) -> Result<Vec<Pair>, Fault> {
         let clients = self.find(from, None)?;
         let near = clients.first().map(|one| one.end.namespace.as_str());
         let to = self.view.follow_aliases(to, near.unwrap_or_default());
         if let Some(call) = self.view.call(to, near.unwrap_or_default(), port) {
             return self.pairs_with_backends(&clients, &Arc::new(call?), port);
         }
-        let found = self.find(to, near);
+        let mut pairs = Vec::new();
+        for (meaning, clients) in group_by_meaning(self.client, self.view, clients, to).await {
+            pairs.extend(self.pairs_to(&clients, &meaning, port)?);
+        }
+        Ok(pairs)
+    }
+
+    /// As [`Self::pairs`], for clients to which the destination means the same.
+    fn pairs_to(&self, clients: &[Container], meaning: &Meaning, port: Port) -> Result<Vec<Pair>, Fault> {
+        let near = clients.first().map(|one| one.end.namespace.as_str());
+        let to = meaning.text.as_str();
+        let found = match meaning.servers.as_slice() {
+            [] => self.find(to, near),
+            servers => Ok(servers.to_vec()),
+        };
         let mut servers = match to.parse::<IpAddr>() {
             Ok(address) => vec![(vec![address], found.unwrap_or_default().into_iter().next())],
-            Err(_) if self.is_outside_name(to) => vec![(Vec::new(), None)],
+            Err(_) if found.is_err() && self.is_outside_name(to) => vec![(Vec::new(), None)],
             Err(_) => found?
                 .into_iter()
                 .map(|one| (one.addresses.clone(), Some(one)))
@@ -152,7 +163,7 @@ impl<'a> Trace<'a> {
             for (targets, server) in servers.iter().cloned() {
                 pairs.push(Pair {
                     text: to.to_owned(),
-                    ..Pair::new(&client, server.as_ref(), targets, port)
+                    ..Pair::new(client, server.as_ref(), targets, port)
                 });
             }
             servers.truncate(1);
@@ -176,7 +187,9 @@ impl<'a> Trace<'a> {
                 Err(Fault::new(
                     Cause::UnknownName,
                     what,
-                    ["check that server, and 'weave flows --denied'"],
+                    [
+                        "check that server and 'weave flows --denied'; a container that is only on internal networks has no outside names",
+                    ],
                 ))
             }
             _ => Ok(Vec::new()),
@@ -188,11 +201,8 @@ impl<'a> Trace<'a> {
         let Pair {
             client, text, port, ..
         } = &pair;
-        let mut targets = match self.resolve(client, text).await {
-            // A single label is most likely a mistyped container.
-            Err(_) if !text.contains('.') => Vec::new(),
-            found => found?,
-        };
+        let resolved = self.resolve(client, text).await;
+        let mut targets = resolved.as_ref().cloned().unwrap_or_default();
         targets.truncate(1);
         if let Some(first) = targets.first() {
             self.step("name", format!("{text} resolves to {first}"));
@@ -210,6 +220,10 @@ impl<'a> Trace<'a> {
             && let Some(side) = verdict.sides.iter().find(|side| side.denied)
         {
             return Err(Fault::of_denial(side));
+        }
+        // A single label is most likely a mistyped container.
+        if text.contains('.') {
+            resolved?;
         }
         let mut fault = self
             .find(text, None)

@@ -1,0 +1,173 @@
+//! What a destination's name means to the containers that connect. Their networks, links, search lists and `/etc/hosts` decide
+//! that, so only a lookup in the container tells.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use futures_util::{StreamExt as _, stream};
+use weave_inspect::messages::{ClusterView, Container, Found, Kind, Outcome, Probe, RunProbe, Test};
+use weave_types::hostname::Hostname;
+
+use super::call;
+use crate::client::Client;
+use crate::note;
+use crate::terminal::{READ_TIMEOUT, with_progress};
+
+/// Number of hosts that are asked at once.
+const CONCURRENCY: usize = 4;
+
+/// Destination as some sources see it.
+pub(super) struct Meaning {
+    /// Name or address to test.
+    pub(super) text: String,
+    /// Containers that the sources get for it; none if `text` is to be resolved like any name on the command line.
+    pub(super) servers: Vec<Container>,
+}
+
+impl Meaning {
+    pub(super) fn literal(text: impl ToString) -> Self {
+        Self {
+            text: text.to_string(),
+            servers: Vec::new(),
+        }
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        let [own, others] = [self, other].map(|one| one.servers.iter().map(|server| &server.addresses));
+        self.text == other.text && own.eq(others)
+    }
+}
+
+/// Groups sources by the destination that `text` is for them, and tells the user where that is not the obvious one.
+pub(super) async fn group_by_meaning(
+    client: &Client,
+    view: &ClusterView,
+    sources: Vec<Container>,
+    text: &str,
+) -> Vec<(Meaning, Vec<Container>)> {
+    if !depends_on_source(view, text) {
+        return vec![(Meaning::literal(text), sources)];
+    }
+    // Replicas on one host have the same settings, but Docker copies the search domains of each host.
+    let mut by_host = BTreeMap::<String, Vec<Container>>::new();
+    for source in sources {
+        by_host.entry(source.host.clone()).or_default().push(source);
+    }
+    let ask = |replicas: Vec<Container>| async move {
+        let result = match replicas.first() {
+            Some(first) => look_up(client, view, first, text).await,
+            None => None,
+        };
+        (result, replicas)
+    };
+    let answers = stream::iter(by_host.into_values()).map(ask).buffered(CONCURRENCY);
+    let answers: Vec<_> = with_progress(Some("Looking up the name ..."), answers.collect()).await;
+
+    let mut groups = Vec::<(Meaning, Vec<Container>)>::new();
+    for (result, replicas) in answers {
+        let (meaning, remark) = match result.zip(replicas.first()) {
+            Some((result, source)) => interpret(view, source, text, result),
+            None => (Meaning::literal(text), None),
+        };
+        if let Some((_, group)) = groups.iter_mut().find(|(known, _)| known.is_same(&meaning)) {
+            group.extend(replicas);
+            continue;
+        }
+        if let Some(remark) = remark {
+            note(&format!("NOTE: {remark}"));
+        }
+        groups.push((meaning, replicas));
+    }
+    groups
+}
+
+/// Returns whether a program would look `text` up. The names of hosts, and those in Kubernetes, have rules of their own.
+fn depends_on_source(view: &ClusterView, text: &str) -> bool {
+    let is_name = text.parse::<Hostname>().is_ok() && text.parse::<IpAddr>().is_err();
+    let is_host = view.host_called(text).is_some() && view.containers_called(text).is_empty();
+    is_name && !is_host && view.kubernetes.is_none()
+}
+
+/// Has the host of `source` look a name up. Returns the result or the reason of a failure; `None` if the host can't try.
+async fn look_up(
+    client: &Client,
+    view: &ClusterView,
+    source: &Container,
+    text: &str,
+) -> Option<Result<Found, String>> {
+    if source.end.kind != Kind::Container {
+        return None;
+    }
+    let host = view.hosts.iter().find(|host| host.name == source.host)?;
+    let request = RunProbe {
+        peer: host.peer.clone(),
+        probe: Probe {
+            address: *source.addresses.first()?,
+            test: Test::DryRunLookup(text.to_owned()),
+        },
+    };
+    match call(client, &request, READ_TIMEOUT).await {
+        Ok(Outcome::Found(found)) => Some(Ok(found)),
+        Ok(Outcome::Unreachable(why)) => Some(Err(why)),
+        // The host allows no inspection, or the source has no process.
+        Ok(_) => None,
+        Err(failure) => {
+            note(&format!(
+                "NOTE: cannot tell how {} looks up {text}: {}",
+                source.end, failure.text
+            ));
+            None
+        }
+    }
+}
+
+/// Returns the destination that follows from a lookup, and a remark unless it is the obvious one.
+fn interpret(
+    view: &ClusterView,
+    source: &Container,
+    text: &str,
+    result: Result<Found, String>,
+) -> (Meaning, Option<String>) {
+    let who = format!("{} on {}", source.end, source.host);
+    let namesakes = view.containers_called(text);
+    let found = result.as_ref().ok();
+    let Some((found, address)) = found.and_then(|found| Some((found, found.addresses.iter().min()?))) else {
+        let why = result.err().map(|why| format!(" ({why})"));
+        let remark = match view.resolve(text, Some(&source.end.namespace)).as_deref() {
+            Ok([server, ..]) => Some(format!(
+                "programs in {who} can't look up {text}{}, so this tests {} by its address.",
+                why.unwrap_or_default(),
+                server.end.folded()
+            )),
+            // The test reports that itself for a name with dots.
+            _ => why
+                .filter(|_| !text.contains('.'))
+                .map(|why| format!("{who} can't look up {text}{why}.")),
+        };
+        return (Meaning::literal(text), remark);
+    };
+    let servers = view.containers_behind(text, &found.addresses);
+    if !servers.is_empty() {
+        let text = text.to_owned();
+        return (Meaning { text, servers }, None);
+    }
+    let is_as_written = |name: &String| name.eq_ignore_ascii_case(text.trim_end_matches('.'));
+    if namesakes.is_empty() && found.name.as_ref().is_none_or(is_as_written) {
+        return (Meaning::literal(text), None);
+    }
+    let meaning = match found.name.as_ref().filter(|name| name.contains('.')) {
+        Some(name) => Meaning::literal(format!("{name}.")),
+        None => Meaning::literal(address),
+    };
+    if meaning.text.eq_ignore_ascii_case(text) {
+        return (meaning, None);
+    }
+    let mut remark = format!("for {who}, {text} means {}.", meaning.text.trim_end_matches('.'));
+    if let Some(Container { end, .. }) = namesakes.first() {
+        remark += &format!(
+            " To test a container of that name instead, write {}/{}.",
+            end.namespace, end.name
+        );
+    }
+    (meaning, Some(remark))
+}
