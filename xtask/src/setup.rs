@@ -68,13 +68,15 @@ const TESTS: [(&str, &str); 18] = [
     ),
 ];
 /// Plugins and library of the CNI project, and the client for containerd's CRI.
-pub const CNI: [(&str, &str); 3] = [
+pub const CNI: [(&str, &str); 4] = [
     ("/usr/lib/cni/portmap", "containernetworking-plugins"),
     (
         "/usr/share/gocode/src/github.com/containernetworking/cni/libcni/api.go",
         "golang-github-appc-cni-dev",
     ),
     ("curl", "curl"),
+    // Unpacks the source of cnitool.
+    ("xz", "xz-utils"),
 ];
 /// Programs that only measurements need, installed by `cargo xtask setup --bench`.
 pub const BENCH: [(&str, &str); 2] = [("dnsperf", "dnsperf"), ("dnsmasq", "dnsmasq-base")];
