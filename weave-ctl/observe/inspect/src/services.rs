@@ -466,6 +466,19 @@ mod tests {
     }
 
     #[test]
+    fn flows_call_a_node_by_its_name_at_each_of_its_addresses() {
+        let view = cluster(Vec::new());
+        let from = |address: &str| FlowAggregate {
+            from: End::named(Kind::Outside, &address),
+            ..aggregate("", "web-1", 80)
+        };
+        let folded = view.folded(["192.0.2.1", "10.32.0.9", "192.0.2.2"].map(from));
+        let clients = Vec::from_iter(folded.values().map(|one| one.from.to_string()));
+        assert_eq!(clients.len(), 2, "{clients:?}");
+        assert!(clients.contains(&"host h1".to_owned()), "{clients:?}");
+    }
+
+    #[test]
     fn a_node_needs_a_rule_for_the_outside_clients_of_its_node_port() {
         let host = End {
             address: Some([10, 32, 0, 9].into()),
