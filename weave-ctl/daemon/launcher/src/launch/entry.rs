@@ -357,7 +357,7 @@ impl Entry {
             save(roster.ok_or_else(|| Failure::error("The nickname is not valid."))?)?;
             print_recovery_key(&recovery);
             out(
-                "Without IPsec in the kernel, encrypted traffic runs at about a quarter of full speed. On a LAN where nobody can read or forge packets, --trusted-subnets turns encryption off.\n\n",
+                "Without IPsec in the kernel, encrypted traffic runs at about a fifth of full speed. On a LAN where nobody can read or forge packets, --trusted-subnets turns encryption off.\n\n",
             );
             return Ok(Vec::new());
         };
