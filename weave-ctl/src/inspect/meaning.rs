@@ -1,5 +1,5 @@
-//! What a destination's name means to the containers that connect. Their networks, links, search lists and `/etc/hosts` decide
-//! that, so only a lookup in the container tells.
+//! Name resolution for the destination of `ping` and `policy check`. The result depends on the source's networks, links, search
+//! list and `/etc/hosts`, so the lookup runs in that container.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

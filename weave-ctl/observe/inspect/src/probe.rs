@@ -65,17 +65,17 @@ impl Resolver {
         })
     }
 
-    /// Looks a name up as a program in the namespace `ns` would. Returns `None` if it doesn't exist.
+    /// Looks a name up as a program in the namespace `ns` would. A name that doesn't exist has no addresses.
     ///
     /// # Errors
     /// If no name of the search list has addresses, and a server has failed.
-    pub(crate) async fn look_up(self, ns: &Netns, name: &str, mode: Mode) -> io::Result<Option<Found>> {
+    pub(crate) async fn look_up(self, ns: &Netns, name: &str, mode: Mode) -> io::Result<Found> {
         if let Some(address) = self.fixed_address(name) {
             let addresses = vec![address];
-            return Ok(Some(Found {
+            return Ok(Found {
                 name: None,
                 addresses,
-            }));
+            });
         }
         let candidates = self.search.candidates(name);
         let search = move || async move {
@@ -86,17 +86,17 @@ impl Resolver {
     }
 }
 
-async fn first_existing(servers: &[SocketAddr], names: Vec<String>, mode: Mode) -> io::Result<Option<Found>> {
-    let mut result = Ok(None);
+async fn first_existing(servers: &[SocketAddr], names: Vec<String>, mode: Mode) -> io::Result<Found> {
+    let mut result = Ok(Found::default());
     for name in names {
         let parsed = name.parse().map_err(io::Error::other)?;
         match client::lookup_with(servers, &parsed, LOOKUP, mode).await {
             Ok(addresses) if addresses.is_empty() => {}
             Ok(addresses) => {
-                return Ok(Some(Found {
+                return Ok(Found {
                     name: Some(name),
                     addresses,
-                }));
+                });
             }
             Err(error) => result = Err(error),
         }
@@ -168,7 +168,7 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker)
                 .await?
                 .look_up(&ns, &name, Mode::Real)
                 .await;
-            found.map(|found| Outcome::Resolved(found.unwrap_or_default().addresses))
+            found.map(|found| Outcome::Resolved(found.addresses))
         }
         Test::SendLarge(to) => ns.run(move || echo(to, Size::PathMtu)).await?,
         Test::Listeners(protocol) => {

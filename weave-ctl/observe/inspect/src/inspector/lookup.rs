@@ -178,8 +178,7 @@ impl Inspector {
             return Some(Err(io::Error::other(why)));
         }
         let _dry_run = self.0.dns.as_ref().map(|dns| dns.dry_run());
-        let found = resolver.look_up(&ns, name, Mode::DryRun).await;
-        Some(found.map(Option::unwrap_or_default))
+        Some(resolver.look_up(&ns, name, Mode::DryRun).await)
     }
 
     async fn may_query(&self, world: &World, source: IpAddr, server: &SocketAddr) -> bool {
