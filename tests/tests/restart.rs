@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 
 use anyhow::{Context, Result, ensure};
+use weave_tests::compose::in_parallel;
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{LIMIT, signal, wait_for, wait_for_without_backoff};
 
@@ -141,6 +142,36 @@ fn a_crashed_daemon_is_restarted_until_stop() {
         ensure!(supervisor(first).is_some(), "no supervisor runs");
         first.weave(&["reset"])?.ok()?;
         check_stopped(first)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn simultaneous_launches_that_lose_change_nothing() {
+    Plan::mesh(1).without_keys().test("launches", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let passwords = (0..6).map(|number| format!("correct horse battery staple {number}"));
+        let launches = in_parallel(passwords, |password| {
+            let output = host.weave(&["launch", "--name", "::1", "--password", &password])?;
+            Ok((password, output))
+        })?;
+        let mut winners = Vec::new();
+        for (password, output) in launches {
+            if output.success() {
+                winners.push(password);
+            } else {
+                let message = output.fails_with(3)?;
+                ensure!(!message.contains("has died"), "{message}");
+            }
+        }
+        let saved = fs::read_to_string(host.run_dir().join(weave_types::file_names::PASSWORD))?;
+        ensure!(
+            winners == [saved.trim()],
+            "{winners:?} won, but {saved} was saved"
+        );
+        ensure!(supervisor(host).is_some(), "the supervisor is not on record");
+        host.weave(&["stop"])?.ok()?;
+        check_stopped(host)
     });
 }
 

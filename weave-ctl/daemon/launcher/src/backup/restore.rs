@@ -43,7 +43,7 @@ pub fn restore(file: &Path, env: &Env) -> Outcome {
     let unchanged = |failure: Failure| failure!("{}\nNothing was changed.", failure.text);
     let backup =
         read(file).map_err(|why| unchanged(failure!("Cannot restore {}: {why}.", file.display())))?;
-    let _other_commands = launch::wait_for_other_commands(env)?;
+    let command_lock = launch::wait_for_other_commands(env)?;
     if presence::is_running(&env.paths.run_dir) || presence::is_restart_pending(&env.paths.run_dir) {
         bail!("weave is running. Run 'weave stop' first.");
     }
@@ -51,7 +51,7 @@ pub fn restore(file: &Path, env: &Env) -> Outcome {
     let backup = combine_with_host(backup, env).map_err(unchanged)?;
     write(&backup, env)?;
     drop(no_daemon);
-    launch::resume_quietly(env).map_err(|failure| {
+    launch::resume_quietly(env, command_lock).map_err(|failure| {
         failure!("{}\nThe backup is restored, but weave has not started. Fix the cause, and run 'weave launch --resume'.", failure.text)
     })
 }

@@ -83,7 +83,7 @@ impl StartArgs {
     }
 }
 
-/// Waits for any other `init`, `join` or restart, so that the host gets only one key.
+/// Waits for any other command that starts the daemon, so that the host gets only one key, password and supervisor.
 pub(crate) fn wait_for_other_commands(env: &Env) -> Result<File, Failure> {
     let run_dir = &env.paths.run_dir;
     fs::create_dir_all(run_dir).map_err(|error| failure!("cannot create {}: {error}", run_dir.display()))?;

@@ -19,7 +19,7 @@ use weave_linux::Netlink;
 use weave_linux::firewall::blocking_chains;
 use weave_linux::process::lock::{Lock, LockError};
 
-use super::entry::Entry;
+use super::entry::{Entry, wait_for_other_commands};
 use super::flags::{Flags, LaunchArgs};
 use super::options::{fatal, for_launch};
 use super::password;
@@ -68,21 +68,21 @@ pub fn launch(args: LaunchArgs, env: &Env, given_words: &[String]) -> Outcome {
 }
 
 /// Starts the daemon like `weave launch --resume`, but prints no summary.
-pub(crate) fn resume_quietly(env: &Env) -> Outcome {
+pub(crate) fn resume_quietly(env: &Env, command_lock: File) -> Outcome {
     let mut args = LaunchArgs::new(Flags::default(), Some(false));
     args.mode.resume = true;
     args.is_quiet = true;
-    launch(args, env, &[])
+    run(args, env, &[], None, Some(command_lock)).inspect_err(|_| restart::after_failed_launch(&env.paths))
 }
 
 /// Checks the options, and starts the daemon. With `entry` the host gets a key, after all checks have passed.
-/// `command_lock` is held until other commands can find the daemon.
+/// `command_lock` is taken here unless the caller has it, and held until other commands can find the daemon.
 pub(super) fn run(
     mut args: LaunchArgs,
     env: &Env,
     given_words: &[String],
     entry: Option<&Entry>,
-    command_lock: Option<File>,
+    mut command_lock: Option<File>,
 ) -> Outcome {
     if args.has_token() {
         return Err(fatal("a token is not a peer: run 'weave join' with it."));
@@ -100,6 +100,11 @@ pub(super) fn run(
     options.launch = detached_value.filter(|value| value != ONCE);
     options.managed = foreground && (!detached || options.launch.is_some());
     need_root()?;
+    // A launch saves the password and starts a supervisor before its daemon can notice another one. The daemon itself and the
+    // launch of a restart must not wait, because the command that has started them holds the lock.
+    if command_lock.is_none() && !foreground && !replaces {
+        command_lock = Some(wait_for_other_commands(env)?);
+    }
     // The daemon inherits the limit, so a restart must fail here, before the old daemon ends.
     weave_daemon::raise_file_limit().map_err(fatal)?;
     if !options.managed

@@ -27,7 +27,7 @@ const OF_PARENT: [&str; 8] = [
 ];
 /// Number of log lines that are shown if the service does not start.
 const LOG_LINES: usize = 8;
-/// File in the run directory whose lock lets one `init`, `join`, restart or change of options happen at a time.
+/// File in the run directory whose lock lets one start, restart, restore or change of options happen at a time.
 /// Only root can open it, and it is closed on exec.
 const LOCK: &str = "weave-restart.lock";
 

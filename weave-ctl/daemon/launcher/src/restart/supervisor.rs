@@ -59,8 +59,7 @@ pub(super) fn end(run_dir: &Path) {
 pub(crate) fn run(args: &[String], paths: &Paths) -> Outcome {
     SUPERVISOR.set_process_name();
     let failed = |error: io::Error| failure!("{COMMAND}: {error}");
-    // If two launches run at the same time, the other supervisor may exist already: this daemon will then find the
-    // lock held.
+    // An interrupted launch may just have started another supervisor: this daemon will then find the lock held.
     if !is_running(&paths.run_dir) {
         let noted = SUPERVISOR.write_pid_file(&paths.run_dir, std::process::id());
         noted.map_err(failed)?;
