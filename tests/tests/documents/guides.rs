@@ -52,6 +52,9 @@ fn backup_upgrade_and_monitoring() {
         let host = scene.host("host1")?;
         host.sh("docker run -d --net=weave --name=web nginx")?;
         follow(&scene, &Page::read("docs/guides/backup.md")?)?;
+        let links = host.sh("weave stop >&2; weave restore /root/host1.backup --confirm >&2 && ip -brief link show master weave")?;
+        ensure!(!links.lines().any(|port| port.starts_with("vethwl") && port.contains("DOWN")), "{links}");
+        host.sh("! weave doctor --json | grep changed-by-others")?;
         host.sh("rm /root/weave_*.deb")?;
         let newer = Release::make(lab.host(1)?, "deb", 2)?;
         scene.copy(newer.file(".deb")?, "/root")?;

@@ -26,6 +26,8 @@ use crate::{Config, PortHold, Repairs};
 
 /// Time that a port may take to come up while its container is being attached.
 const GRACE: Duration = Duration::from_secs(1);
+/// Interval at which a closed port that may be opened again is checked for the end of its admission.
+const REOPEN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Receives the name of each port that has been deleted.
 pub(crate) type OnDeleted = Box<dyn Fn(&str) + Send + Sync>;
@@ -50,6 +52,8 @@ pub(crate) struct Ports {
     pub(crate) lease: Lease,
     /// Ports that are down for lack of a lease.
     closed: BTreeSet<u32>,
+    /// Time at which to try again to open those among them that only wait for their rules.
+    reopen_at: Option<Now>,
 }
 
 pub(crate) fn info(link: &Link) -> PortInfo {
@@ -166,6 +170,7 @@ impl Ports {
             isolation: Isolation::default(),
             lease: Lease::default(),
             closed: BTreeSet::new(),
+            reopen_at: None,
         }
     }
 
@@ -229,9 +234,10 @@ impl Ports {
         sender.map_or(&[], |sender| sender.sources.networks())
     }
 
-    /// Returns the time at which [`Self::repair`] has to look at a misconfigured port again.
+    /// Returns the time at which [`Self::repair`] has to look at a misconfigured or closed port again.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
-        self.misconfigured.values().min().map(|since| *since + GRACE)
+        let ends_of_grace = self.misconfigured.values().map(|since| *since + GRACE);
+        ends_of_grace.chain(self.reopen_at).min()
     }
 
     /// Applies source validation to a port that is being attached or changed.
@@ -336,10 +342,11 @@ impl Ports {
     }
 
     /// Sets the ports down whose addresses this ephemeral host may not use, and takes such addresses from the bridge.
-    pub(crate) async fn close_forbidden(&self, host: &Shared) -> anyhow::Result<()> {
+    pub(crate) async fn close_forbidden(&mut self, host: &Shared) -> anyhow::Result<()> {
         for link in host.nl.links().await? {
             let is_open = link.up && self.hairpin.contains_key(&link.index);
             if is_open && self.lease.forbids(host.config.range, &link) == Some(true) {
+                self.closed.insert(link.index);
                 close_without_lease(host, &link).await?;
             }
         }
@@ -364,15 +371,27 @@ impl Ports {
         let can_isolate = overlays.port_programs().is_ok();
         let mut misconfigured = std::mem::take(&mut self.misconfigured);
         let closed = std::mem::take(&mut self.closed);
-        let is_attached = |link: &&Link| !link.is_unfinished && !self.admitting.contains_key(&link.index);
-        for link in links.iter().filter(is_attached) {
+        self.reopen_at = None;
+        for link in links.iter().filter(|link| !link.is_unfinished) {
+            let was_closed = closed.contains(&link.index);
+            let is_forbidden = self.lease.forbids(host.config.range, link);
+            if self.admitting.contains_key(&link.index) {
+                if was_closed {
+                    self.closed.insert(link.index);
+                }
+                // The end of an admission causes no notification.
+                if was_closed && is_forbidden == Some(false) {
+                    self.reopen_at = Some(now + REOPEN_INTERVAL);
+                }
+                continue;
+            }
             let known = self.hairpin.get(&link.index).copied();
             let is_ours = known.is_some()
                 || is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
             if !is_ours {
                 continue;
             }
-            match self.lease.forbids(host.config.range, link) {
+            match is_forbidden {
                 Some(true) => {
                     self.closed.insert(link.index);
                     if link.up
@@ -405,7 +424,6 @@ impl Ports {
                 continue;
             };
             let since = misconfigured.remove(&link.index).unwrap_or(now);
-            let was_closed = closed.contains(&link.index);
             if fault != NOT_IN_BRIDGE && !was_closed && now < since + GRACE {
                 self.misconfigured.insert(link.index, since);
                 continue;

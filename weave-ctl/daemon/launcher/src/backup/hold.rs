@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use weave_api_types::v1::restore::{ConfirmRestore, RestoreProgress};
 use weave_client::output::progress;
+use weave_linux::Netlink;
+use weave_linux::bridge::is_port;
 
 use crate::{Env, Failure, Outcome, out};
 
@@ -13,6 +15,8 @@ const ON_HOLD: u8 = 2;
 const WAIT_SECONDS: u64 = 15;
 /// Time that the daemon gets to end the hold by itself after the last answer.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
+/// Time that the daemon gets to reconnect the containers after the hold.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(200);
 
 /// What the user vouches for.
@@ -29,7 +33,7 @@ pub enum Confirmation {
 /// Waits for the other hosts, and ends the hold if the user's confirmation is enough for that.
 ///
 /// # Errors
-/// If no daemon answers, this host is revoked or a clone, or it stays on hold.
+/// If no daemon answers, this host is revoked or a clone, it stays on hold, or a container stays disconnected.
 pub async fn finish(confirmation: Confirmation, env: &Env) -> Outcome {
     let mut env = env.clone();
     env.follow_daemon();
@@ -46,8 +50,26 @@ pub async fn finish(confirmation: Confirmation, env: &Env) -> Outcome {
         }
         env.client().send(&ConfirmRestore { force }).await?;
     }
+    wait_for_containers().await?;
     out("This host is back in service.\n");
     Ok(())
+}
+
+/// Waits until the ports of all containers are up again.
+async fn wait_for_containers() -> Outcome {
+    let netlink = Netlink::current().await?;
+    let deadline = Instant::now() + RECONNECT_TIMEOUT;
+    while Instant::now() < deadline {
+        let links = netlink.links().await?;
+        let mut ports = links
+            .iter()
+            .filter(|link| is_port(&link.name) && !link.is_unfinished);
+        if ports.all(|port| port.up) {
+            return Ok(());
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    bail!("The hold has ended, but some containers are still disconnected. Run 'weave doctor'.")
 }
 
 /// Returns the state of the hold once no further answer is likely; `None` if it has ended.
