@@ -214,6 +214,24 @@ fn deleted_names_are_not_answered() {
 }
 
 #[test]
+fn names_that_a_returning_peer_has_forgotten_end_early() {
+    const WEB: &str = "web.weave.local.";
+    let mut names = names();
+    let mut out = context();
+    let mut result = MergeResult::default();
+    for (origin, container) in [(1, "old"), (2, "away")] {
+        names.merge_entry(&out, received(origin, container, WEB, state(0, 0)), &mut result);
+        names.on_peer_removed(&mut out, peer(origin), "");
+    }
+    names.merge_entry(&out, received(1, "new", WEB, state(0, 0)), &mut result);
+    for (seconds, expected) in [(5, "new old away"), (10, "new away")] {
+        names.expire_retained(Duration::from_secs(seconds));
+        let containers = Vec::from_iter(names.answers(WEB).map(Id::container));
+        assert_eq!(containers.join(" "), expected);
+    }
+}
+
+#[test]
 fn own_entries_win_over_received_ones() {
     let mut names = names();
     let mut out = context();

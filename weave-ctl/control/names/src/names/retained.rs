@@ -1,6 +1,6 @@
 //! Entries of peers that have vanished from the topology (control.md 2.2). Usually only a daemon restarts, that of the peer or
 //! of a relay, and the containers keep running. Such entries are therefore *retained*: they are answered, but not gossiped,
-//! until the peer sends them again, leaves for good, or stays away for too long.
+//! until the peer sends its names again, leaves for good, or stays away for too long.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,8 @@ use crate::entry::{Id, State};
 
 /// Time for which entries are retained: as long as the kernel keeps forwarding to a disconnected peer.
 const RETENTION: Duration = Duration::from_secs(60);
+/// Minimum time that a returning peer gets to send the rest of its names after the first.
+const RESEND_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(super) struct Retained {
@@ -49,6 +51,12 @@ impl Names {
     }
 
     pub(super) fn expire_retained(&mut self, now: Now) {
+        // A peer that returns from a backup, or without its data, sends no tombstones for the names that it has forgotten.
+        for (id, retained) in &mut self.retained {
+            if self.by_origin.contains_key(&id.origin()) {
+                retained.until = retained.until.min(now + RESEND_TIME);
+            }
+        }
         self.release_where(|_, retained| retained.until <= now);
     }
 
