@@ -282,7 +282,7 @@ fn a_container_with_rules_does_not_start_if_the_daemon_dies_meanwhile() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root, Compose 2"]
 fn a_suggestion_for_a_compose_project_keeps_what_was_seen_and_blocks_the_rest() {
     plan(1).test("pol-suggest", |lab| {
         let site = Site::start(lab)?;
