@@ -167,7 +167,7 @@ pub(super) async fn policy(args: PolicyArgs, env: &Env) -> Outcome {
             format,
         } => {
             let connections = inspect::Resolver::new(env).connections(&from, &to, port).await?;
-            within(READ_TIMEOUT, check(&client, connections, format)).await?;
+            check(&client, connections, format).await?;
         }
         Action::Suggest(args) => inspect::suggest(args, env).await?,
         Action::Watch { format } => watch(&client, format).await?,
@@ -207,7 +207,7 @@ async fn check(client: &Client, connections: Vec<CheckConnection>, format: Forma
     let mut verdicts = Vec::new();
     let mut warnings = BTreeSet::new();
     for request in connections {
-        let verdict = ask(client, &request).await?;
+        let verdict = within(inspect::TIMEOUT, ask(client, &request)).await?;
         warnings.extend(verdict.warnings.iter().cloned());
         verdicts.push(verdict);
     }

@@ -168,6 +168,17 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
         )?;
         ensure!(!site.dns.has_seen("cache") && !site.dns.has_seen("secret"), "an unlisted name has left the host");
 
+        // A short name needs its search domain in the label, and is then no denial.
+        site.expect("box", &[], &["git:443"])?;
+        site.wait_printed("flows --denied box", &["box git 53/udp"])?;
+        site.engine.sh("! weave-ctl flows --denied box | grep -E 'mail +53/udp'")?;
+        let options = ["--name=short", "--net=weave", "--dns-search=example.com", "--label=weave.egress=git:443"];
+        site.engine.run_with("box", &options)?;
+        site.wait_printed("policy check short git:443", &["denied", "such as git.example.com"])?;
+        site.expect("short", &[], &["git:443"])?;
+        site.wait_printed("flows --denied short", &["short git.example.com 53/udp"])?;
+        ensure!(!site.dns.has_seen("git.example.com"), "an unlisted name has left the host");
+
         // Each client reaches only the server that it gets for the name `db`, which is never the container of that name.
         site.engine.sh("docker network create side && weave-ctl network create own")?;
         let _on_bridge = site.run("on-bridge", "--net=side --network-alias=db")?;
@@ -182,6 +193,110 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
             site.expect(client, &["db:80"], &[])?;
         }
         site.wait_printed("policy check apart wiki:80", &["can't look up wiki"])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_admin_denial_keeps_queries_on_the_host() {
+    plan(1).test("pol-no-dns", |lab| {
+        let site = Site::start(lab)?;
+        let subject = json!({"namespaces": {}});
+        let deny_after = |accepted: Value| {
+            let egress = json!([{"action": "Accept", "to": [accepted]}, {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]}]);
+            let spec = json!({"tier": "Admin", "priority": 1, "subject": subject, "egress": egress});
+            let document = json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "closed"}, "spec": spec});
+            apply(site.engine.host(), &[document])
+        };
+        let plain = site.run("plain", "--net=weave")?;
+        deny_after(json!({"domainNames": ["example.org"]}))?;
+        let _sandbox = site.run("box", "--net=weave --label=weave.egress=example.org,*.example.com")?;
+        for client in ["plain", "box"] {
+            site.expect(client, &["example.org:443", "localhost:80"], &["secret.example.com:443"])?;
+        }
+        site.wait_printed("policy check plain secret.example.com:443", &["DNS query is blocked", "closed"])?;
+        ask_everywhere(&site, &plain.netns, "secret.example.com")?;
+        site.engine.weave(&["stop"])?.ok()?;
+        ask_everywhere(&site, &plain.netns, "secret.example.com")?;
+        ensure!(!site.dns.has_seen("secret"), "a denied query has left the host");
+
+        site.launch()?;
+        deny_after(json!({"networks": ["127.0.0.11/32", format!("{OTHER}/32")]}))?;
+        site.expect("plain", &["other.example:443"], &["example.org:443"])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_tools_judge_all_addresses_and_ask_only_the_servers_of_the_source() {
+    plan(2).test("pol-answers", |lab| {
+        let site = Site::start(lab)?;
+        let host = site.engine.host();
+        let _db = site.run("db", "--net=weave")?;
+        let _web = site.run("web", &format!("--net=weave --add-host=fixed.example.com:{SITE}"))?;
+        let allow = |rule| {
+            apply(
+                host,
+                &[network_policy(
+                    "web",
+                    "web",
+                    json!({"policyTypes": ["Egress"], "egress": [rule]}),
+                )],
+            )
+        };
+        allow(json!({}))?;
+        site.expect("web", &["db:80", "example.org:443"], &[])?;
+        // `ping` has also sent ICMP, to try large packets.
+        site.wait_printed("policy suggest", &["weave.egress=db:80,example.org:443"])?;
+
+        let blocks =
+            json!([{"ipBlock": {"cidr": "198.18.1.0/28"}}, {"ipBlock": {"cidr": format!("{SITE}/32")}}]);
+        allow(json!({"to": blocks}))?;
+        for (tool, verdict) in [("policy check", "denied:"), ("ping", "FAILED")] {
+            site.wait_printed(
+                &format!("{tool} web many.example.com:443"),
+                &[verdict, "85 of the 100 addresses"],
+            )?;
+        }
+        let latin1 = r"for file in hosts resolv.conf; do echo -e '# caf\0351' >>/etc/$file; done";
+        site.engine.docker(&["exec", "web", "sh", "-c", latin1])?.ok()?;
+        site.expect("web", &["fixed.example.com:443", "example.org:443"], &[])?;
+
+        let other = lab.host(2)?;
+        other.launch(&[
+            "--ipalloc-init=consensus=1",
+            &site.dns.option_for(other, "")?,
+            &host.address().to_string(),
+        ])?;
+        wait_for("a verdict on another host", LIMIT, || {
+            other
+                .weave(&["policy", "check", "web", "example.org:443"])?
+                .ok()
+                .map(Some)
+        })?;
+        site.engine
+            .docker(&[
+                "exec",
+                "web",
+                "sh",
+                "-c",
+                "echo nameserver 127.0.0.2 >/etc/resolv.conf",
+            ])?
+            .ok()?;
+        other
+            .weave(&["policy", "check", "web", "secret.example.com:443"])?
+            .fails_with(1)?;
+        let server = site.outside.address();
+        let _own = site.run("own", &format!("--net=weave --label=app=web --dns={server}"))?;
+        site.wait_printed(
+            "policy check own secret.example.com:443",
+            &["denied:", &format!("keeps it from its DNS server {server}")],
+        )?;
+        ensure!(
+            !site.dns.has_seen("secret"),
+            "a check has asked a server that the source doesn't reach"
+        );
+        site.wait_printed("ping example.org:443", &["run 'weave expose'"])
     });
 }
 

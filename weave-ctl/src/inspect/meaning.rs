@@ -8,10 +8,10 @@ use futures_util::{StreamExt as _, stream};
 use weave_inspect::messages::{ClusterView, Container, Found, Kind, Outcome, Probe, RunProbe, Test};
 use weave_types::hostname::Hostname;
 
-use super::call;
+use super::{TIMEOUT, call};
 use crate::client::Client;
 use crate::note;
-use crate::terminal::{READ_TIMEOUT, with_progress};
+use crate::terminal::with_progress;
 
 /// Number of hosts that are asked at once.
 const CONCURRENCY: usize = 4;
@@ -106,7 +106,7 @@ async fn look_up(
             test: Test::DryRunLookup(text.to_owned()),
         },
     };
-    match call(client, &request, READ_TIMEOUT).await {
+    match call(client, &request, TIMEOUT).await {
         Ok(Outcome::Found(found)) => Some(Ok(found)),
         Ok(Outcome::Unreachable(why)) => Some(Err(why)),
         // The host allows no inspection, or the source has no process.

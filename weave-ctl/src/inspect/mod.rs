@@ -30,7 +30,7 @@ use super::terminal::{READ_TIMEOUT, Terminal};
 use super::{Failure, Outcome, note, out};
 
 /// Time limit for the daemon, which waits up to 20 s for the probes and checks of other hosts.
-const TIMEOUT: Duration = Duration::from_secs(35);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(35);
 
 async fn call<O: Operation>(client: &Client, request: &O, limit: Duration) -> Result<O::Response, Failure> {
     let reply = within(limit, client.try_send(request)).await?;

@@ -19,7 +19,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PAIRS: usize = 256;
 /// Advice for a host that is named, but isn't on the weave network. Rules may treat each of its other addresses differently.
 pub(super) const USE_HOST_ADDRESS: &str =
-    "give one of the host's own addresses instead of its name; 'weave hosts' shows one";
+    "give one of the host's own addresses instead of its name; 'ip address' on that host shows them";
 
 /// Parses `NAME[:PORT[/PROTOCOL]]`.
 pub(crate) fn destination(text: &str) -> Result<(String, Option<Port>), Failure> {

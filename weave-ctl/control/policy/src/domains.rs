@@ -7,16 +7,19 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use weave_common::policy::UDP;
 use weave_types::hostname::{Hostname, strip_domain};
 
 use crate::document::{Peer, Tier};
-use crate::rules::RuleSet;
+use crate::rules::{Decision, RuleSet};
 use crate::workload::{Port, Workload};
-use crate::world::World;
+use crate::world::{Exemption, Remote, World};
 use crate::{Direction, PolicyError};
 
 /// Address at which Azure's machines reach their platform.
 const AZURE_PLATFORM: Ipv4Addr = Ipv4Addr::new(168, 63, 129, 16);
+/// Address at which a container on Docker's networks reaches WeaveDNS, inside its own namespace.
+pub const EMBEDDED_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// Domain name, or `*.` and a name for all names below that one (NPEP-133).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -70,6 +73,55 @@ pub struct NameRules {
     listed: Option<Vec<DomainPattern>>,
     /// Names in the label and in all documents.
     named: Vec<DomainPattern>,
+    denial: Option<DnsDenial>,
+}
+
+/// Rule of the tier `Admin` that denies a container's queries. Those to [`EMBEDDED_DNS`] pass no port, so WeaveDNS applies it.
+#[derive(Debug, PartialEq, Eq)]
+struct DnsDenial {
+    /// Description of the rule, for people.
+    rule: String,
+    /// Names that earlier rules accept, which would be useless without a lookup.
+    except: Vec<DomainPattern>,
+}
+
+impl DnsDenial {
+    /// Returns the denial if it holds at all addresses of WeaveDNS.
+    fn find(set: &RuleSet<'_>) -> Option<Self> {
+        let denial_at = |address| {
+            let server = Remote {
+                is_host: true,
+                exemption: Some(Exemption::Dns),
+                ..set.world.remote(address)
+            };
+            match set.decide_for(
+                &server,
+                Port {
+                    protocol: UDP,
+                    number: 53,
+                },
+            ) {
+                Decision::Denied(position) => Some(position),
+                _ => None,
+            }
+        };
+        let position = denial_at(EMBEDDED_DNS.into())?;
+        if set
+            .world
+            .exempt
+            .keys()
+            .any(|address| denial_at(*address).is_none())
+        {
+            return None;
+        }
+        let earlier = set.rules.iter().take(position);
+        let enforced = earlier.filter(|placed| placed.rule.tier == Tier::Admin && !placed.document.is_audit);
+        let peers = enforced.flat_map(|placed| &placed.rule.peers);
+        Some(Self {
+            rule: set.rules.get(position)?.to_string(),
+            except: peers.filter_map(Peer::domain).cloned().collect(),
+        })
+    }
 }
 
 impl NameRules {
@@ -85,6 +137,20 @@ impl NameRules {
         self.listed
             .as_ref()
             .is_none_or(|listed| listed.iter().any(|pattern| pattern.matches(name)))
+    }
+
+    /// Returns whether the container's queries for some names must not leave the host.
+    #[must_use]
+    pub fn limits_lookups(&self) -> bool {
+        self.is_sandbox() || self.denial.is_some()
+    }
+
+    /// Returns the description of the `Admin` rule that keeps queries for a name from upstream servers, if there is one.
+    #[must_use]
+    pub fn denial_of(&self, name: &str) -> Option<&str> {
+        let denial = self.denial.as_ref()?;
+        let is_accepted = denial.except.iter().any(|pattern| pattern.matches(name));
+        (!is_accepted).then_some(&denial.rule)
     }
 
     /// Returns the names without a wildcard in the container's label.
@@ -114,7 +180,10 @@ impl World {
     #[must_use]
     pub fn name_rules(&self, workload: &Workload) -> Option<NameRules> {
         let set = RuleSet::new(self, workload, Direction::Egress);
-        let mut rules = NameRules::default();
+        let mut rules = NameRules {
+            denial: DnsDenial::find(&set),
+            ..NameRules::default()
+        };
         for placed in &set.rules {
             let patterns = placed.rule.peers.iter().filter_map(Peer::domain).cloned();
             rules.named.extend(patterns.clone());
@@ -123,6 +192,14 @@ impl World {
             }
         }
         (!set.rules.is_empty()).then_some(rules)
+    }
+
+    /// As [`NameRules::limits_lookups`], for the container behind a port.
+    #[must_use]
+    pub fn limits_lookups(&self, ifindex: u32) -> bool {
+        let workload = self.ports.get(&ifindex).and_then(|port| port.workload.as_deref());
+        let rules = workload.and_then(|workload| self.name_rules(workload));
+        rules.is_some_and(|rules| rules.limits_lookups())
     }
 
     /// Returns whether a name may open something else than in `earlier`.

@@ -340,7 +340,8 @@ pub fn check<E: From<PolicyError>>(
     }
 
     let separation = separation::explain(world, networks, source, destination);
-    if separation.is_some() {
+    let stays_in_container = destination.is_loopback() && world.workload(source).is_some();
+    if separation.is_some() || stays_in_container {
         sides.clear();
     }
     let mut verdicts = Vec::new();

@@ -153,8 +153,8 @@ pub(crate) struct ResponseBuilder<R> {
     pub(crate) bypasses_docker: bool,
     /// Outside names that the last query waits for.
     pub(crate) unchecked: Vec<OutsideName>,
-    /// Rules of the client, if it has the label `weave.egress`.
-    pub(crate) sandbox: Option<std::sync::Arc<weave_policy::domains::NameRules>>,
+    /// Egress rules of the client, if it has any.
+    pub(crate) rules: Option<std::sync::Arc<weave_policy::domains::NameRules>>,
 }
 
 impl<R: Rng> ResponseBuilder<R> {
@@ -166,7 +166,7 @@ impl<R: Rng> ResponseBuilder<R> {
             chosen: Vec::new(),
             bypasses_docker: false,
             unchecked: Vec::new(),
-            sandbox: None,
+            rules: None,
         }
     }
 
@@ -257,7 +257,7 @@ impl<R: Rng> ResponseBuilder<R> {
         };
         let is_ours = is_inside || !wanted.is_outside() && !beside_docker;
         let outcome = zone.resolve(wanted, asker, &mut self.chosen);
-        self.unchecked = outside.withhold(zone, wanted, asker, self.sandbox.as_deref(), &mut self.chosen);
+        self.unchecked = outside.withhold(zone, wanted, asker, self.rules.as_deref(), &mut self.chosen);
         match outcome {
             _ if !self.unchecked.is_empty() => Source::Undecided,
             Outcome::Undecided => Source::Undecided,

@@ -10,6 +10,7 @@ use rand::rngs::SmallRng;
 use weave_names::containers::Asker;
 use weave_names::zone;
 use weave_policy::domains::{NameRules, Resolution};
+use weave_types::hostname::strip_domain;
 
 use crate::answer::{Access, Client, ResponseBuilder, Verdict};
 use crate::egress::resolutions;
@@ -118,16 +119,23 @@ impl Handle {
         all
     }
 
+    /// Returns whether a name has a domain, and that is not the local one.
+    #[must_use]
+    pub fn is_outside(&self, name: &str) -> bool {
+        name.contains('.') && strip_domain(name, &self.0.egress.domain).is_none()
+    }
+
+    /// Returns the servers that a container has got with `--dns`.
+    #[must_use]
+    pub fn chosen_servers(&self, client: IpAddr) -> Vec<IpAddr> {
+        let zone = self.0.zone.read();
+        zone.containers.nameservers(Asker::Address(client)).to_vec()
+    }
+
     /// Returns an address that the upstream servers of that container have for a name, preferably of IPv4.
     pub async fn resolve_outside(&self, client: IpAddr, name: &str) -> Option<IpAddr> {
         let mut upstream = Arc::clone(self.0.upstream(true));
-        let chosen = self
-            .0
-            .zone
-            .read()
-            .containers
-            .nameservers(Asker::Address(client))
-            .to_vec();
+        let chosen = self.chosen_servers(client);
         if !chosen.is_empty() {
             upstream = Arc::new(upstream.with_servers(&chosen));
         }

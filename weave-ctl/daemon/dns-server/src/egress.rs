@@ -61,10 +61,21 @@ pub(crate) struct Restricted {
     pub(crate) synonym: Option<String>,
 }
 
+impl Restricted {
+    /// Returns whether a query that has passed [`Egress::screen`] may go to an upstream server.
+    pub(crate) fn may_forward(&self, message: &[u8]) -> bool {
+        let question = Query::read(message).ok().and_then(|query| query.question);
+        let name = question
+            .map(|question| wire::text(question.name))
+            .unwrap_or_default();
+        self.synonym.is_none() && self.rules.denial_of(&name).is_none()
+    }
+}
+
 /// State that all servers of a host share.
 pub(crate) struct Egress {
     /// Local domain in lower case, without a final dot.
-    domain: String,
+    pub(crate) domain: String,
     /// `None` until the rules that an earlier daemon has left are known.
     clients: RwLock<Option<RestrictedClients>>,
     pub(crate) opener: OnceLock<mpsc::UnboundedSender<Opening>>,
@@ -87,11 +98,11 @@ impl Egress {
         *self.clients.write().unwrap_or_else(PoisonError::into_inner) = Some(clients);
     }
 
-    /// Returns the addresses of the clients that are, or may be, sandboxes; `None` while they are unknown.
+    /// Returns the addresses of the clients whose lookups are, or may be, limited like a sandbox's; `None` while they are unknown.
     pub(crate) fn sandboxes(&self) -> Option<Vec<IpAddr>> {
         let clients = self.clients.read().unwrap_or_else(PoisonError::into_inner);
         let all = clients.as_ref()?.iter();
-        let sandboxes = all.filter(|(_, rules)| rules.as_deref().is_none_or(NameRules::is_sandbox));
+        let sandboxes = all.filter(|(_, rules)| rules.as_deref().is_none_or(NameRules::limits_lookups));
         Some(sandboxes.map(|(address, _)| *address).collect())
     }
 
@@ -132,7 +143,7 @@ impl Egress {
         client: &mut Restricted,
         search: &[String],
         message: &[u8],
-        find_synonym: impl FnOnce(&NameRules, &str) -> Option<String>,
+        find_synonym: impl Fn(&NameRules, &str) -> Option<String>,
     ) -> Result<Vec<u8>, Vec<u8>> {
         let query = Query::read(message)
             .ok()
@@ -146,32 +157,59 @@ impl Egress {
             return Err(Vec::new());
         };
         let name = wire::text(question.name);
-        let is_listed = |name: &str| {
-            self.spellings(name.to_owned())
-                .iter()
-                .any(|name| client.rules.may_resolve(name))
-        };
-        if !is_listed(&name) {
+        let is_listed = self.is_listed(&client.rules, &name);
+        if !is_listed {
             client.synonym = find_synonym(&client.rules, &name);
         }
-        if is_listed(&name) || client.synonym.is_some() {
+        if is_listed || client.synonym.is_some() {
             let mut plain = wire::query(question.name, question.kind, udp_size);
             plain.splice(..2, header.id.to_be_bytes());
             return Ok(plain);
         }
-        let domains = search.iter().chain([&self.domain]);
-        let meant = domains
-            .filter_map(|domain| strip_domain(&name, domain))
-            .min_by_key(|head| head.len())
-            .unwrap_or(&name);
-        // Resolvers make these queries by themselves.
-        let is_automatic = is_listed(meant) || strip_domain(meant, "arpa").is_some();
-        if !is_automatic && !self.dry_runs.include(message) {
-            self.lookups.report(client.address, meant, Fate::Refused);
+        let is_container = |name: &str| find_synonym(&client.rules, name).is_some();
+        if !self.dry_runs.include(message)
+            && let Some(missing) = self.missing_name(&client.rules, search, &name, is_container)
+        {
+            self.lookups.report(client.address, missing, Fate::Refused);
         }
         let mut response = Vec::new();
         put_error(message, rcode::NXDOMAIN, &mut response);
         Err(response)
+    }
+
+    fn is_listed(&self, rules: &NameRules, name: &str) -> bool {
+        let spellings = self.spellings(name.to_owned());
+        spellings.iter().any(|name| rules.may_resolve(name))
+    }
+
+    /// Returns the name that `weave flows` shows for a refused query; `None` if a resolver has made the query by itself, such as
+    /// on its way through the search list to a listed name.
+    fn missing_name<'a>(
+        &self,
+        rules: &NameRules,
+        search: &[String],
+        name: &'a str,
+        is_container: impl Fn(&str) -> bool,
+    ) -> Option<&'a str> {
+        let domains = search.iter().chain([&self.domain]);
+        let written = domains
+            .filter_map(|domain| strip_domain(name, domain))
+            .min_by_key(|head| head.len())
+            .unwrap_or(name);
+        let is_reached = |listed: &str| {
+            search
+                .iter()
+                .any(|domain| strip_domain(listed, domain) == Some(written))
+        };
+        if strip_domain(written, "arpa").is_some() || rules.listed_names().any(is_reached) {
+            return None;
+        }
+        if !self.is_listed(rules, written) {
+            return Some(written);
+        }
+        // A container can choose its search domains, so a listed short name allows no name in them.
+        let needs_full_name = !written.contains('.') && !is_container(written);
+        needs_full_name.then_some(name)
     }
 
     /// Waits until the client may reach the addresses in a response, if a rule has their name. A failure becomes SERVFAIL.

@@ -66,8 +66,8 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
                     return response;
                 }
             }
-            builder.sandbox = Some(Arc::clone(&sandbox.rules));
         }
+        builder.rules = restricted.as_ref().map(|client| Arc::clone(&client.rules));
         let verdict = builder.answer(&request.message, &shared.zone.read(), outside, client, &mut out);
         shared.counters.count(verdict);
         let upstream = match &restricted {
@@ -86,8 +86,12 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
                     .await;
                 continue;
             }
-            // An unlisted name never leaves the host, whatever the type of the query.
-            Verdict::Forward if restricted.as_ref().is_some_and(|client| client.synonym.is_some()) => {
+            // An unlisted or denied name never leaves the host, whatever the type of the query.
+            Verdict::Forward
+                if restricted
+                    .as_ref()
+                    .is_some_and(|client| !client.may_forward(&request.message)) =>
+            {
                 put_error(&request.message, rcode::NXDOMAIN, &mut out);
             }
             Verdict::Forward => out = resolve_upstream(shared, upstream, client.asker, request.clone()).await,

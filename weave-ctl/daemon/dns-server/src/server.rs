@@ -235,7 +235,7 @@ impl Shared {
         if chosen.is_empty() {
             return of_host;
         }
-        if !client.rules.is_sandbox() {
+        if !client.rules.limits_lookups() {
             return &self.upstream;
         }
         self.chosen.get_or_init(|| Arc::new(of_host.with_servers(chosen)))

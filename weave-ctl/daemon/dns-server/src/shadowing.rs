@@ -54,7 +54,7 @@ impl OutsideNames {
         zone: &Zone,
         wanted: Wanted<'_>,
         asker: Asker,
-        sandbox: Option<&NameRules>,
+        rules: Option<&NameRules>,
         answers: &mut Vec<Answer>,
     ) -> Vec<OutsideName> {
         if self.host.is_none()
@@ -78,8 +78,12 @@ impl OutsideNames {
             return Vec::new();
         }
         let mut names = search.hidden_by(&head, &domain);
-        // A name that a sandbox does not list can't be meant, and must not leave the host.
-        names.retain(|outside| sandbox.is_none_or(|rules| rules.may_resolve(&outside.name)));
+        // A name that the client may not look up can't be meant, and must not leave the host.
+        names.retain(|outside| {
+            rules.is_none_or(|rules| {
+                rules.may_resolve(&outside.name) && rules.denial_of(&outside.name).is_none()
+            })
+        });
         let known = lock(&self.known);
         if names
             .iter()

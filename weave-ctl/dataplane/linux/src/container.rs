@@ -25,25 +25,26 @@ pub struct Container {
 }
 
 impl Container {
-    /// Returns the text of a file in the container's `/etc`, or of the one that `ip netns exec` would mount there.
+    /// Returns the content of a file in the container's `/etc`, or of the one that `ip netns exec` would mount there.
     ///
     /// # Errors
     /// If that is not a regular file.
-    pub fn read_etc(&self, file: &str) -> std::io::Result<String> {
+    pub fn read_etc(&self, file: &str) -> std::io::Result<Vec<u8>> {
         use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
-        use std::fs::{File, read_to_string};
+        use std::fs::{File, read};
         use std::io::{ErrorKind, Read as _};
         use std::os::fd::AsRawFd as _;
 
-        const MAX_BYTES: u64 = 64 * 1024;
+        // Blocklists in /etc/hosts have a few megabytes.
+        const MAX_BYTES: u64 = 4 << 20;
 
         let path = format!("/etc/{file}");
         let name = namespaces::name_of(self.ns.id());
-        if let Some(Ok(text)) = name.map(|name| read_to_string(format!("/etc/netns/{name}/{file}"))) {
+        if let Some(Ok(text)) = name.map(|name| read(format!("/etc/netns/{name}/{file}"))) {
             return Ok(text);
         }
         let Some(pid) = self.pid else {
-            return read_to_string(path);
+            return read(path);
         };
         // The container may have put a link to a file of the host there, or a device.
         let how = OpenHow::new()
@@ -58,7 +59,9 @@ impl Container {
             return Err(ErrorKind::InvalidInput.into());
         }
         let file = File::open(format!("/proc/self/fd/{}", place.as_raw_fd()))?;
-        std::io::read_to_string(file.take(MAX_BYTES))
+        let mut content = Vec::new();
+        file.take(MAX_BYTES).read_to_end(&mut content)?;
+        Ok(content)
     }
 
     /// Describes the container of a process, whose network namespace is `ns`.

@@ -48,9 +48,10 @@ const POSTROUTING: Chain = Chain {
 pub struct Guard {
     /// Indices of the interfaces that may carry packets besides weave's own.
     pub interfaces: BTreeSet<u32>,
-    /// Whether unknown interfaces of any name are closed, and Docker's DNS server gets no queries. Those that are redirected to
-    /// WeaveDNS are not affected.
+    /// Whether unknown interfaces of any name are closed.
     pub is_sandbox: bool,
+    /// Whether Docker's DNS server gets no queries. Those that are redirected to WeaveDNS are not affected.
+    pub limits_lookups: bool,
 }
 
 impl Guard {
@@ -82,7 +83,7 @@ impl Guard {
             all.push(command(kernel::NEW_CHAIN, libc::NLM_F_CREATE, &attributes));
             all.push(chain.drop_unknown(&self.interfaces, self.is_sandbox));
         }
-        if self.is_sandbox {
+        if self.limits_lookups {
             all.push(PREROUTING.drop_if(vec![
                 meta(META_FAMILY),
                 compare(EQUAL, &[kernel::IPV4]),

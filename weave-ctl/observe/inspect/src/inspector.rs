@@ -334,7 +334,7 @@ impl Inspector {
             return Ok(Outcome::Checked(Box::new(self.check_here(world, request).await?)));
         }
         let outcome = probe::run(self.0.host.netlink(), &world, probe.clone(), asker).await;
-        if let Test::Send { to, port } = probe.test {
+        if let Some((to, port)) = probe::destination(&probe.test) {
             let sender = world
                 .port_of(probe.address)
                 .map_or(Sender::Host(probe.address), Sender::Port);

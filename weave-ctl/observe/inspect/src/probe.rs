@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use socket2::{Domain, Protocol, Socket, Type};
-use weave_common::policy::{TCP, UDP};
+use weave_common::policy::{ICMP, ICMPV6, TCP, UDP};
 use weave_dns_server::client::{self, Mode};
 use weave_linux::container::Container;
 use weave_linux::{Netlink, Netns, namespaces, underlay};
 use weave_names::search::SearchList;
+use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_types::hostname::Hostname;
 
@@ -25,6 +26,8 @@ const ANSWER: Duration = Duration::from_millis(700);
 const LOOKUP: Duration = Duration::from_secs(5);
 /// Time limit for all names of a search list.
 const SEARCH: Duration = Duration::from_secs(8);
+/// Maximum number of addresses of one name that are considered.
+pub(crate) const MAX_ADDRESSES: usize = 128;
 /// Maximum number of echo requests.
 const ECHOES: u8 = 5;
 /// Maximum number of listening sockets in an answer.
@@ -35,7 +38,7 @@ pub(crate) struct Resolver {
     /// Text of its `/etc/hosts`.
     hosts: String,
     pub(crate) servers: Vec<SocketAddr>,
-    search: SearchList,
+    pub(crate) search: SearchList,
 }
 
 impl Resolver {
@@ -43,10 +46,12 @@ impl Resolver {
     pub(crate) async fn of(container: Option<Container>) -> anyhow::Result<Self> {
         let read = move |file| match &container {
             Some(container) => container.read_etc(file),
-            None => std::fs::read_to_string(format!("/etc/{file}")),
+            None => std::fs::read(format!("/etc/{file}")),
         };
         let read_both = move || ["hosts", "resolv.conf"].map(read).map(Result::unwrap_or_default);
-        let [hosts, resolv_conf] = tokio::task::spawn_blocking(read_both).await?;
+        let files = tokio::task::spawn_blocking(read_both).await?;
+        // Resolvers accept comments in any encoding.
+        let [hosts, resolv_conf] = files.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         Ok(Self {
             hosts,
             servers: client::servers_in(&resolv_conf),
@@ -54,15 +59,20 @@ impl Resolver {
         })
     }
 
-    /// Returns the address of a name in `/etc/hosts`.
-    pub(crate) fn fixed_address(&self, name: &str) -> Option<IpAddr> {
-        self.hosts.lines().find_map(|line| {
+    /// Returns the IPv4 addresses of a name in `/etc/hosts`, or else its IPv6 addresses.
+    pub(crate) fn fixed_addresses(&self, name: &str) -> Vec<IpAddr> {
+        let address_in = |line: &str| {
             let mut words = line.split('#').next()?.split_whitespace();
-            let address = words.next()?.parse().ok()?;
+            let address: IpAddr = words.next()?.parse().ok()?;
             words
                 .any(|word| word.eq_ignore_ascii_case(name))
                 .then_some(address)
-        })
+        };
+        let mut all = Vec::from_iter(self.hosts.lines().filter_map(address_in).take(MAX_ADDRESSES));
+        if all.iter().any(IpAddr::is_ipv4) {
+            all.retain(IpAddr::is_ipv4);
+        }
+        all
     }
 
     /// Looks a name up as a program in the namespace `ns` would. A name that doesn't exist has no addresses.
@@ -70,8 +80,8 @@ impl Resolver {
     /// # Errors
     /// If no name of the search list has addresses, and a server has failed.
     pub(crate) async fn look_up(self, ns: &Netns, name: &str, mode: Mode) -> io::Result<Found> {
-        if let Some(address) = self.fixed_address(name) {
-            let addresses = vec![address];
+        let addresses = self.fixed_addresses(name);
+        if !addresses.is_empty() {
             return Ok(Found {
                 name: None,
                 addresses,
@@ -112,6 +122,18 @@ pub(crate) async fn container_at(nl: &Netlink, world: &World, address: IpAddr) -
     let nsid = nsid.with_context(|| format!("no container of this host has the address {address}"))?;
     let found = namespaces::by_nsid(nl).await.open(Some(nsid)).await;
     found.context("cannot find the container's network namespace")
+}
+
+/// Returns the address and the port at which flows count the packets of a test; `None` if it sends none, or only DNS queries.
+pub(crate) fn destination(test: &Test) -> Option<(IpAddr, Port)> {
+    match *test {
+        Test::Send { to, port } if matches!(port.protocol, TCP | UDP) => Some((to, port)),
+        Test::Send { to, .. } | Test::SendLarge(to) => {
+            let protocol = if to.is_ipv4() { ICMP } else { ICMPV6 };
+            Some((to, Port { protocol, number: 0 }))
+        }
+        _ => None,
+    }
 }
 
 pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker) -> anyhow::Result<Outcome> {

@@ -201,11 +201,30 @@ impl<'a> Trace<'a> {
         let Pair {
             client, text, port, ..
         } = &pair;
+        // A client without an address can't look anything up, and the test says why it has none.
+        if client.addresses.is_empty() && text.contains('.') {
+            return self.follow(&pair).await;
+        }
         let resolved = self.resolve(client, text).await;
         let mut targets = resolved.as_ref().cloned().unwrap_or_default();
+        match targets.as_slice() {
+            [] => {}
+            [only] => self.step("name", format!("{text} resolves to {only}")),
+            [first, rest @ ..] => self.step(
+                "name",
+                format!("{text} resolves to {first} and {} more", rest.len()),
+            ),
+        }
+        // The verdict on a name covers its lookup, and the addresses that get no packet.
+        if targets.len() != 1
+            && let Some(own) = client.addresses.first()
+            && let Ok(verdict) = self.check(*own, text, *port).await
+            && let Some(side) = verdict.sides.iter().find(|side| side.denied)
+        {
+            return Err(Fault::of_denial(side));
+        }
         targets.truncate(1);
         if let Some(first) = targets.first() {
-            self.step("name", format!("{text} resolves to {first}"));
             let server = self.view.holder(*first).cloned();
             return self
                 .follow(&Pair {
@@ -214,12 +233,6 @@ impl<'a> Trace<'a> {
                     ..pair
                 })
                 .await;
-        }
-        if let Some(own) = client.addresses.first()
-            && let Ok(verdict) = self.check(*own, text, *port).await
-            && let Some(side) = verdict.sides.iter().find(|side| side.denied)
-        {
-            return Err(Fault::of_denial(side));
         }
         // A single label is most likely a mistyped container.
         if text.contains('.') {

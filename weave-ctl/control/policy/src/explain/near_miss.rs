@@ -105,6 +105,7 @@ fn peer_differences(world: &World, wanted: &Peer, remote: &Remote<'_>, direction
                 None => vec![format!("the {end} were in {block}")],
             }
         }
+        (Peer::Domain(name), _) => vec![format!("the {end} were {name}")],
         _ => vec![format!("the {end} were among {wanted}")],
     }
 }

@@ -79,7 +79,7 @@ impl Guards {
             };
             match guard.replace(&container.ns).await {
                 Ok(()) => {}
-                Err(error) if entry.guard.is_sandbox => {
+                Err(error) if entry.guard.limits_lookups => {
                     failed.insert(entry.port, error.to_string());
                     continue;
                 }
@@ -116,6 +116,7 @@ impl Guards {
             let guard = Guard {
                 interfaces: open,
                 is_sandbox,
+                limits_lookups: world.limits_lookups(ifindex),
             };
             wanted.insert(nsid, Some(Entry { port: ifindex, guard }));
         }

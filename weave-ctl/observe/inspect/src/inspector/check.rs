@@ -9,10 +9,10 @@ use weave_node::{Detail, RequestError};
 
 use weave_policy::workload::Port;
 use weave_policy::world::World;
-use weave_policy::{PolicyError, explain, sandbox};
+use weave_policy::{PolicyError, explain};
 use weave_reconciler::policy::without_this_host;
 
-use super::lookup::name_rules;
+use super::lookup::{Refusal, name_rules};
 use super::{Inspector, TIMEOUT, defuse};
 use crate::messages::{Outcome, Probe, Request, RunProbe, Test};
 
@@ -30,6 +30,13 @@ impl Inspector {
             None => None,
         };
         if let Some(Outcome::Failed(why)) = &outcome {
+            // This host's DNS servers may give another answer than the source's.
+            if explain::addresses(&view.world, &request.to).is_err() {
+                return Err(RequestError::bad(format!(
+                    "the source's host gave no verdict on {}: {why}",
+                    request.to
+                )));
+            }
             warnings.push(format!("only the source's host knows its lookups and its other interfaces, and gave no verdict: {why}"));
         }
         let mut verdict = match outcome {
@@ -75,8 +82,9 @@ impl Inspector {
             .first()
             .ok_or_else(|| RequestError::bad(PolicyError::NoContainer(request.from.clone())))?;
         let lookup = self.look_up(&world, source, &request).await?;
-        let Some(target) = &lookup.target else {
-            return Ok(unlisted(&world, source, lookup.name, port));
+        let targets = match &lookup.targets {
+            Ok(targets) => targets,
+            Err(refusal) => return Ok(refused(&world, source, &lookup.name, port, refusal)),
         };
 
         let kernel = self.0.host.policy();
@@ -84,10 +92,28 @@ impl Inspector {
         for resolution in &without_this_host(self.0.host.netlink(), &world, &lookup.resolutions).await {
             world.assume_resolution(source, resolution);
         }
-        let question = (request.from.as_str(), target.as_str(), port);
-        let mut verdict = kernel
-            .check(&world, &self.0.node.networks(), question, &(self.0.forwarded)())
-            .await?;
+        let networks = self.0.node.networks();
+        let forwarded = (self.0.forwarded)();
+        let mut verdicts = Vec::new();
+        for target in targets {
+            let question = (request.from.as_str(), target.as_str(), port);
+            verdicts.push((
+                target,
+                kernel.check(&world, &networks, question, &forwarded).await?,
+            ));
+        }
+        // A program may use any address of a name, so one denial decides.
+        let denied = verdicts.iter().filter(|(_, verdict)| verdict.denied).count();
+        let worst = verdicts.into_iter().min_by_key(|(_, verdict)| !verdict.denied);
+        let (target, mut verdict) =
+            worst.ok_or_else(|| RequestError::bad(PolicyError::NoContainer(request.to.clone())))?;
+        if (1..targets.len()).contains(&denied) {
+            verdict.warnings.push(format!(
+                "policy denies {denied} of the {} addresses of {}, so only some connections fail",
+                targets.len(),
+                lookup.name
+            ));
+        }
         if *target != request.to {
             verdict.to = format!("{} ({})", lookup.name, verdict.to);
         }
@@ -178,8 +204,8 @@ fn seen_from_here(mut verdict: ConnectionVerdict, world: &World) -> ConnectionVe
     verdict
 }
 
-/// Returns the verdict on a name that a sandbox can't resolve.
-fn unlisted(world: &World, source: IpAddr, name: String, port: Port) -> ConnectionVerdict {
+/// Returns the verdict on a name that the source may not look up.
+fn refused(world: &World, source: IpAddr, name: &str, port: Port, refusal: &Refusal) -> ConnectionVerdict {
     let from = world
         .workload(source)
         .map(ToString::to_string)
@@ -190,13 +216,14 @@ fn unlisted(world: &World, source: IpAddr, name: String, port: Port) -> Connecti
         is_container: true,
         is_remote: world.port_of(source).is_none(),
         denied: true,
-        reason: sandbox::refusal(world.workload(source)),
+        reason: refusal.reason.clone(),
+        near_miss: refusal.advice.clone(),
         ..Side::default()
     };
     ConnectionVerdict {
         denied: true,
         from,
-        to: name,
+        to: name.to_owned(),
         port: port.to_string(),
         sides: vec![side],
         ..ConnectionVerdict::default()

@@ -6,17 +6,18 @@ use std::net::{IpAddr, SocketAddr};
 use weave_api_types::v1::policy::{CheckConnection, ConnectionVerdict};
 use weave_common::policy::UDP;
 use weave_dns_server::client::Mode;
+use weave_dns_server::server::PORT as DNS_PORT;
 use weave_linux::Netns;
 use weave_node::RequestError;
 use weave_policy::domains::{NameRules, Resolution};
 use weave_policy::workload::Port;
 use weave_policy::world::World;
-use weave_policy::{PolicyError, explain};
+use weave_policy::{PolicyError, explain, sandbox};
 use weave_types::hostname::Hostname;
 
 use super::Inspector;
 use crate::messages::Found;
-use crate::probe::{self, Resolver};
+use crate::probe::{self, MAX_ADDRESSES, Resolver};
 
 /// Maximum number of [`CheckConnection::names`] that are looked up.
 const MAX_NAMES: usize = 64;
@@ -26,16 +27,29 @@ const OTHER_DNS: &str = "a rule has this name, but the container does not ask We
 pub(super) struct Lookup {
     /// Name as the user has written it, in lower case.
     pub(super) name: String,
-    /// Container or address to check; `None` if the source's label keeps it from finding one.
-    pub(super) target: Option<String>,
+    /// Container or addresses to check, or the rule that keeps the source from finding any.
+    pub(super) targets: Result<Vec<String>, Refusal>,
     /// Results that the source's rules have names for.
     pub(super) resolutions: Vec<Resolution>,
     /// Whether the cluster has the name, but the source's label does not.
     is_withheld: bool,
     /// Reason why a rule for the name has no effect.
     hint: Option<String>,
-    /// Reason why the source itself gets no answer for the name.
-    failure: Option<String>,
+}
+
+/// Reason why policy keeps a container from looking a name up, for people.
+pub(super) struct Refusal {
+    pub(super) reason: String,
+    pub(super) advice: Option<String>,
+}
+
+impl Refusal {
+    fn by_label(world: &World, source: IpAddr) -> Self {
+        Self {
+            reason: sandbox::refusal(world.workload(source)),
+            advice: None,
+        }
+    }
 }
 
 impl Lookup {
@@ -44,7 +58,6 @@ impl Lookup {
         if let Some(side) = verdict.sides.first_mut().filter(|side| side.denied) {
             side.near_miss = self.hint.clone().or(side.near_miss.take());
         }
-        verdict.warnings.extend(self.failure.clone());
         verdict.looked_up = self.resolutions.first().map(|resolution| resolution.name.clone());
         if self.is_withheld && !verdict.denied {
             verdict.warnings.push(format!(
@@ -105,33 +118,34 @@ impl Inspector {
         let local = in_cluster(&name);
         let is_listed = rules.may_resolve(&name) || local.iter().any(|one| rules.may_resolve(&one.name));
         let is_withheld = !is_listed && !local.is_empty();
-        let mut failure = None;
-        let (target, mut resolutions) = match known {
+        let fixed = Vec::from_iter(resolver.iter().flat_map(|own| own.fixed_addresses(to)));
+        let texts = |addresses: &[IpAddr]| Vec::from_iter(addresses.iter().map(IpAddr::to_string));
+        let mut resolutions = Vec::new();
+        let targets = match known {
             Ok(targets) => {
                 let all = names.iter().take(MAX_NAMES).chain([to]).flat_map(in_cluster);
-                (
-                    Some(to.clone()),
-                    all.filter(|one| targets.contains(&one.address)).collect(),
-                )
+                resolutions.extend(all.filter(|one| targets.contains(&one.address)));
+                Ok(vec![to.clone()])
             }
             Err(error @ PolicyError::Ambiguous(..)) => return Err(RequestError::bad(error)),
-            Err(_) if let Some(address) = resolver.as_ref().and_then(|own| own.fixed_address(to)) => {
-                (Some(address.to_string()), Vec::new())
-            }
+            Err(_) if !fixed.is_empty() => Ok(texts(&fixed)),
+            Err(_) if is_withheld => Err(Refusal::by_label(world, source)),
             Err(_) if let Some(first) = local.first() => {
-                (is_listed.then(|| first.address.to_string()), local.clone())
+                resolutions.clone_from(&local);
+                Ok(vec![first.address.to_string()])
             }
             Err(error) if to.parse::<Hostname>().is_err() => return Err(RequestError::bad(error)),
-            Err(_) if !is_listed && to.contains('.') => (None, Vec::new()),
-            Err(error) => {
-                let (address, why) = self.resolve_outside(world, source, to).await;
-                failure = why.map(|why| format!("the source can't look up {name}: {why}"));
-                let Some(address) = address else {
-                    let why = failure.as_deref().unwrap_or("DNS has no address for it either");
-                    return Err(RequestError::bad(format!("{error}; {why}")));
-                };
-                (Some(address.to_string()), vec![outside(address, &name)])
-            }
+            Err(_) if !is_listed && to.contains('.') => Err(Refusal::by_label(world, source)),
+            Err(error) => match self.resolve_outside(world, source, to).await {
+                Ok(addresses) => {
+                    resolutions.extend(addresses.iter().map(|address| outside(*address, &name)));
+                    Ok(texts(&addresses))
+                }
+                Err(why) => match self.refusal(world, source, resolver.as_ref(), &name).await {
+                    Some(refusal) => Err(refusal),
+                    None => return Err(RequestError::bad(format!("{error}; {why}"))),
+                },
+            },
         };
         resolutions.retain(|resolution| rules.has(&resolution.name));
 
@@ -139,18 +153,75 @@ impl Inspector {
         if !resolutions.is_empty() && !self.is_asked_by(world, resolver.as_ref()) {
             resolutions.clear();
             hint = Some(OTHER_DNS.to_owned());
-        } else if local.is_empty()
-            && let Some(Ok(address)) = target.as_deref().map(str::parse)
-        {
-            hint = world.private_address_hint(source, &outside(address, &name), request.port.into());
+        } else if local.is_empty() {
+            let mut addresses = targets.iter().flatten().filter_map(|target| target.parse().ok());
+            hint = addresses.find_map(|address| {
+                world.private_address_hint(source, &outside(address, &name), request.port.into())
+            });
         }
         Ok(Lookup {
             name,
-            target,
+            targets,
             resolutions,
             is_withheld,
             hint,
-            failure,
+        })
+    }
+
+    /// Returns the rule that explains why a container has got no address for a name outside the cluster, if there is one.
+    async fn refusal(
+        &self,
+        world: &World,
+        source: IpAddr,
+        resolver: Option<&Resolver>,
+        name: &str,
+    ) -> Option<Refusal> {
+        let rules = name_rules(world, source);
+        if !name.contains('.') {
+            let full_name = resolver.and_then(|own| self.unlisted_full_name(own, &rules, name));
+            // A single label is most likely a mistyped container.
+            if full_name.is_none() && rules.may_resolve(name) {
+                return None;
+            }
+            let example = full_name
+                .map(|name| format!(", such as {name}"))
+                .unwrap_or_default();
+            return Some(Refusal {
+                advice: Some(format!(
+                    "no container is called {name}; for an outside server, list its full name{example}"
+                )),
+                ..Refusal::by_label(world, source)
+            });
+        }
+        let asks_us = self.is_asked_by(world, resolver);
+        if asks_us && let Some(rule) = rules.denial_of(name) {
+            return Some(Refusal {
+                reason: format!("its DNS query is blocked by {rule}"),
+                advice: Some(
+                    "an earlier Admin rule can accept this name, or port 53 of 127.0.0.11/32 for all names"
+                        .to_owned(),
+                ),
+            });
+        }
+        // These servers get the queries through the container's own interfaces.
+        let servers = if !asks_us {
+            Vec::from_iter(resolver?.servers.iter().map(SocketAddr::ip))
+        } else if rules.limits_lookups() {
+            Vec::new()
+        } else {
+            self.0.dns.as_ref()?.chosen_servers(source)
+        };
+        for server in &servers {
+            if self
+                .may_query(world, source, &SocketAddr::new(*server, DNS_PORT))
+                .await
+            {
+                return None;
+            }
+        }
+        Some(Refusal {
+            reason: blocked_server(*servers.first()?),
+            advice: (!asks_us && rules.has(name)).then(|| OTHER_DNS.to_owned()),
         })
     }
 
@@ -172,13 +243,19 @@ impl Inspector {
         }
         if let Some(first) = all.first()
             && resolver.servers.is_empty()
-            && resolver.fixed_address(name).is_none()
+            && resolver.fixed_addresses(name).is_empty()
         {
-            let why = format!("policy keeps it from its DNS server {}", first.ip());
-            return Some(Err(io::Error::other(why)));
+            return Some(Err(io::Error::other(blocked_server(first.ip()))));
         }
         let _dry_run = self.0.dns.as_ref().map(|dns| dns.dry_run());
         Some(resolver.look_up(&ns, name, Mode::DryRun).await)
+    }
+
+    /// Returns the first name in a search domain that a sandbox tries for a short name, and that its label refuses.
+    fn unlisted_full_name(&self, resolver: &Resolver, rules: &NameRules, short: &str) -> Option<String> {
+        let dns = self.0.dns.as_ref()?;
+        let mut candidates = resolver.search.candidates(short).into_iter();
+        candidates.find(|name| dns.is_outside(name) && !rules.may_resolve(name))
     }
 
     async fn may_query(&self, world: &World, source: IpAddr, server: &SocketAddr) -> bool {
@@ -212,29 +289,28 @@ impl Inspector {
         self.0.dns.is_some() && resolver.is_none_or(asks_us)
     }
 
-    /// Returns one address of a name outside the cluster, and the reason if the container's own lookup has failed.
+    /// Returns the addresses of a name outside the cluster in ascending order, or the reason why the source gets none.
     async fn resolve_outside(
         &self,
         world: &World,
         source: IpAddr,
         name: &str,
-    ) -> (Option<IpAddr>, Option<io::Error>) {
-        let failure = match self.dry_run_lookup(world, source, name).await {
-            Some(Ok(found)) => return (found.addresses.into_iter().min(), None),
-            Some(Err(error)) => Some(error),
-            None => None,
+    ) -> Result<Vec<IpAddr>, String> {
+        let plain = name.trim_end_matches('.').to_ascii_lowercase();
+        let mut addresses = match self.dry_run_lookup(world, source, name).await {
+            Some(Ok(found)) => found.addresses,
+            Some(Err(why)) => return Err(format!("the source can't look up {plain}: {why}")),
+            None if name.contains('.') && name_rules(world, source).denial_of(&plain).is_none() => {
+                Vec::from_iter(self.resolve_from_host(source, &plain).await)
+            }
+            None => Vec::new(),
         };
-        // If egress rules block the DNS server, a verdict on the address tells more than that failure.
-        let has_rules = world
-            .workload(source)
-            .and_then(|own| world.name_rules(own))
-            .is_some();
-        // A single label is most likely a mistyped container.
-        if !name.contains('.') || failure.is_some() && !has_rules {
-            return (None, failure);
+        if addresses.is_empty() {
+            return Err("DNS has no address for it either".to_owned());
         }
-        let address = self.resolve_from_host(source, name.trim_end_matches('.')).await;
-        (address, failure)
+        addresses.sort_unstable();
+        addresses.truncate(MAX_ADDRESSES);
+        Ok(addresses)
     }
 
     async fn resolve_from_host(&self, source: IpAddr, name: &str) -> Option<IpAddr> {
@@ -248,4 +324,8 @@ impl Inspector {
 /// Returns whether a DNS server is WeaveDNS, which also answers in place of Docker's server on the loopback interface.
 fn is_ours(world: &World, server: &SocketAddr) -> bool {
     server.ip().is_loopback() || world.exempt.contains_key(&server.ip())
+}
+
+fn blocked_server(server: IpAddr) -> String {
+    format!("policy keeps it from its DNS server {server}")
 }

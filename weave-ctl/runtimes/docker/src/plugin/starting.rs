@@ -197,9 +197,12 @@ impl Start {
             !is_sandbox || !namespaces.is_empty(),
             "no process of the container is visible"
         );
+        let ifindex = self.link().await?.index;
+        let world = self.endpoints.control().host.policy().enforced().borrow().clone();
         let guard = Guard {
             interfaces,
             is_sandbox,
+            limits_lookups: is_sandbox || world.is_some_and(|world| world.limits_lookups(ifindex)),
         };
         for ns in namespaces {
             guard.create(&ns).await?;

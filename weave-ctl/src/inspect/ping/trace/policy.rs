@@ -9,7 +9,7 @@ use weave_policy::workload::Port;
 
 use super::{Cause, Fault, Pair, Trace};
 use crate::Failure;
-use crate::terminal::READ_TIMEOUT;
+use crate::inspect::TIMEOUT;
 
 impl Trace<'_> {
     pub(super) async fn check(
@@ -41,7 +41,7 @@ impl Trace<'_> {
     }
 
     async fn check_here(&self, request: CheckConnection) -> Result<ConnectionVerdict, Failure> {
-        let verdict = within(READ_TIMEOUT, self.client.send(&request)).await?;
+        let verdict = within(TIMEOUT, self.client.send(&request)).await?;
         crate::policy::warn(&verdict.warnings);
         Ok(verdict)
     }
