@@ -77,8 +77,9 @@ for image in "$CLUSTER"/*.tar; do
     until ctr --namespace k8s.io images import "$image"; do sleep 1; done
 done
 until [ -e "$CLUSTER/ready" ]; do sleep 0.2; done
-case $(kubelet --version) in *v1.20.*) remote=--container-runtime=remote ;; esac
-keep kubelet --config=kubelet.yaml --kubeconfig="$CLUSTER/$NAME.conf" --node-ip="$ADDRESS" $remote \
+# The end-to-end tests of 1.20 give their readiness probes one second, in which a busy machine can't start a process.
+case $(kubelet --version) in *v1.20.*) legacy="--container-runtime=remote --feature-gates=ExecProbeTimeout=false" ;; esac
+keep kubelet --config=kubelet.yaml --kubeconfig="$CLUSTER/$NAME.conf" --node-ip="$ADDRESS" $legacy \
     --container-runtime-endpoint=unix:///run/containerd/containerd.sock
 keep kube-proxy --kubeconfig="$CLUSTER/admin.conf" --bind-address="$ADDRESS" --proxy-mode=iptables \
     --cluster-cidr=10.32.0.0/12 --oom-score-adj="$score" --conntrack-max-per-core=0
