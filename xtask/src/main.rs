@@ -7,8 +7,9 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
+use xtask::test::Tier;
 use xtask::vm::{self, Arch, Kernel};
-use xtask::{audit, book, build, dist, fuzz, setup, setup_kubernetes, test};
+use xtask::{audit, book, build, dist, fuzz, lint, qualify, setup, setup_kubernetes, test};
 
 /// Commands of the program `xtask-lab`, which defines their options.
 const IN_LAB: &str = "\
@@ -45,17 +46,14 @@ enum Task {
     },
     /// Build the BPF programs, and target/debug/weave-ctl, which contains them
     BuildEbpf,
-    /// Run all checks: format, lints, unit, BPF and end-to-end tests
+    /// Run the first tier of tests: unit and BPF tests, a few simulations, and the claims of README
     Test {
-        /// Run only this test, test file or crate: `a_crash_is_repaired`, `dns`, `weave-ctl`, `weave_mesh::gob`
+        /// Run only this test, test file, crate or group: `a_crash_is_repaired`, `dns`, `weave-ctl`, `container-start`
         name: Option<String>,
-        /// Run only the tests with a Kubernetes cluster, which are skipped otherwise
-        #[arg(long, conflicts_with_all = ["name", "kernel"])]
-        kubernetes: bool,
-        /// Also run the tests with a Kubernetes cluster, `cargo doc` with its examples, the build of the manual, and the audit
-        #[arg(long, conflicts_with_all = ["name", "kernel", "kubernetes"])]
-        all: bool,
-        /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the group `smoke`, `datapaths`, `core-datapaths` or `optional-esp`
+        /// Run the tests of this tier instead
+        #[arg(long, value_enum, default_value_t = Tier::First, conflicts_with_all = ["name", "kernel"])]
+        tier: Tier,
+        /// Run end-to-end tests on Debian's kernels in virtual machines: all, NAME, or the group `smoke`, `core-datapaths` or `datapaths`
         #[arg(long, value_delimiter = ',')]
         kernel: Vec<Kernel>,
         /// Architecture of the virtual machines
@@ -68,6 +66,10 @@ enum Task {
         #[arg(long)]
         allow_flaky: bool,
     },
+    /// Check format, lints, documentation and licences
+    Lint,
+    /// Run everything before a release, in stages that can be resumed: all tiers, kernels and engines, fuzzing, soak tests
+    Qualify(qualify::Arguments),
     /// Run a shell command in a virtual machine, or two commands in two connected machines
     #[command(after_help = "Example:\n  cargo xtask vm --kernel 6.1 'uname -r' 'ping -c 3 172.30.0.1'")]
     Vm {
@@ -111,8 +113,7 @@ fn main() -> ExitCode {
         Task::BuildEbpf => build::program("weave-ctl").map(|program| println!("built {}", program.display())),
         Task::Test {
             name,
-            kubernetes,
-            all,
+            tier,
             kernel,
             arch,
             table,
@@ -121,12 +122,12 @@ fn main() -> ExitCode {
             let results = match name.as_deref() {
                 name if !kernel.is_empty() => test::kernels::run(&kernel, arch, name, table),
                 Some(name) => test::run(test::Scope::Named(name)),
-                None if kubernetes => test::run(test::Scope::Named("kubernetes")),
-                None if all => test::run(test::Scope::All),
-                None => test::run(test::Scope::Default),
+                None => test::run(test::Scope::Tier(tier)),
             };
             return results.summarize(allow_flaky);
         }
+        Task::Lint => return lint::run().summarize(false),
+        Task::Qualify(arguments) => qualify::run(&arguments),
         Task::Vm {
             kernel,
             arch,

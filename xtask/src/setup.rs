@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::setup_kubernetes::from_conda_forge;
 use crate::shell::{as_root, cargo, find, heading, is_root, output_of, remove_cargo_env, target};
+use crate::test::Tier;
 use crate::toolchain::{self, BPF_LINKER_VERSION, Compiler, HOW_TO_GET_A_COMPILER, PINNED_RUSTC};
 
 /// Amount of output.
@@ -40,19 +41,22 @@ pub const DOCKER: [(&str, &str); 4] = [
     ("runc", "runc"),
     ("busybox", "busybox-static"),
 ];
-/// Programs that single tests need.
-const TESTS: [(&str, &str); 18] = [
+/// Programs that the first tier needs for the tutorial and the guides.
+const FIRST_TIER: [(&str, &str); 5] = [
     ("git", "git"),
+    ("/lib/systemd/systemd", "systemd"),
+    ("nginx", "nginx"),
+    ("caddy", "caddy"),
+    ("redis-server", "redis-server"),
+];
+/// Programs that single tests of the later tiers need.
+const LATER_TIERS: [(&str, &str); 13] = [
     ("chromium", "chromium"),
     ("firewalld", "firewalld"),
-    ("/lib/systemd/systemd", "systemd"),
     ("musl-gcc", "musl-tools"),
     ("docker-compose", "docker-compose"),
     ("keepalived", "keepalived"),
-    ("nginx", "nginx"),
-    ("caddy", "caddy"),
     ("haproxy", "haproxy"),
-    ("redis-server", "redis-server"),
     ("podman", "podman"),
     ("promtool", "prometheus"),
     ("ssh-keygen", "openssh-client"),
@@ -112,10 +116,6 @@ pub fn run(detail: Detail) -> Result<()> {
             println!("  {what:<28} {state}");
         }
     };
-    for (component, subcommand) in [("rustfmt", "fmt"), ("clippy", "clippy")] {
-        rust_component(component, subcommand)?;
-        note(component, "present");
-    }
     let missing = missing(&PROGRAMS);
     for (program, package) in PROGRAMS {
         note(
@@ -177,7 +177,8 @@ fn missing<'a>(programs: &[(&str, &'a str)]) -> Vec<&'a str> {
     missing.map(|(_, package)| *package).collect()
 }
 
-fn rust_component(component: &str, subcommand: &str) -> Result<()> {
+/// Installs a component of the toolchain, unless `cargo SUBCOMMAND` works.
+pub fn rust_component(component: &str, subcommand: &str) -> Result<()> {
     let present = cargo()
         .args([subcommand, "--version"])
         .output()
@@ -190,26 +191,32 @@ fn rust_component(component: &str, subcommand: &str) -> Result<()> {
         .with_context(|| format!("{component} is missing; install it: rustup component add {component}"))
 }
 
-/// Installs all that the tests need. A program that cannot be installed is reported, and only its own tests lack it.
-pub fn for_tests() -> Result<()> {
-    run(Detail::Changes)?;
-    install_test_packages();
-    for install in [
-        crate::cnitool::build,
-        crate::schemathesis::install,
-        crate::docker::install_compose,
-        crate::provisioning::download,
-    ] {
-        if let Err(error) = install() {
+/// Installs what the tests of a tier need. A program that cannot be installed is reported, and only its own tests lack it.
+pub fn for_tests(tier: Tier) -> Result<()> {
+    // Stages of `.ci/run` overlap, and would write the same files.
+    fs::create_dir_all(target())?;
+    let lock = fs::File::create(target().join("setup.lock"))?;
+    lock.lock()?;
+    need(&PROGRAMS)?;
+    let mut programs = [&DOCKER[..], &FIRST_TIER].concat();
+    let mut steps: Vec<fn() -> Result<()>> = vec![mount_bpf_file_system, crate::docker::install_compose];
+    if tier > Tier::First {
+        programs.extend(CNI.iter().chain(&LATER_TIERS));
+        steps.push(crate::cnitool::build);
+        steps.push(crate::schemathesis::install);
+        steps.push(crate::provisioning::download);
+    }
+    install_test_packages(&programs);
+    for step in steps {
+        if let Err(error) = step() {
             println!("  left out: {error:#}");
         }
     }
-    crate::docker::unpack_engine()?;
-    mount_bpf_file_system()
+    crate::docker::unpack_engine()
 }
 
-fn install_test_packages() {
-    let packages = missing(&[&DOCKER[..], &CNI, &TESTS].concat());
+fn install_test_packages(programs: &[(&str, &str)]) {
+    let packages = missing(programs);
     if packages.is_empty() || install_packages(&packages).is_ok() {
         return;
     }

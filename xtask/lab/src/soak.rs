@@ -69,7 +69,7 @@ pub fn run(args: &Args) -> Result<()> {
     let wanted = |part| args.only.is_none_or(|only| only == part);
     let needs_package = wanted(Part::Packaged) || wanted(Part::Steady);
     if needs_package && !args.hostile && !args.built {
-        crate::setup::for_tests()?;
+        crate::setup::for_tests(xtask::test::Tier::First)?;
         // This program makes the package.
         xtask::build::program("xtask")?;
     }
@@ -101,7 +101,7 @@ pub fn run(args: &Args) -> Result<()> {
         steady::run(&lab, Duration::from_secs_f64(minutes * 60.0))?;
     }
     if wanted(Part::Policy) {
-        let plan = || Plan::mesh(2).without_keys().dual_stack();
+        let plan = || Plan::mesh(2).trusted().dual_stack();
         heading("A million connections under network policy, with a table of 16 flows");
         policy::many_connections(
             &plan()
@@ -218,7 +218,7 @@ fn sleeve(minutes: f64) -> Result<()> {
     let results = std::thread::scope(|scope| {
         let threads = soaks.map(|soak| {
             scope.spawn(move || {
-                let plan = soak.plan(Plan::mesh(2).without_keys().dual_stack());
+                let plan = soak.plan(Plan::mesh(2).dual_stack());
                 let lab = plan.build(if soak.sealed { "soak-sealed" } else { "soak" })?;
                 let result = soak.run(&lab);
                 if result.is_err() {

@@ -11,6 +11,8 @@ use crate::vm::quote;
 
 /// Name of the binary with the end-to-end tests.
 pub const END_TO_END: &str = "e2e";
+/// Packages whose tests load BPF programs if they run as root.
+const USE_BPF: [&str; 2] = ["weave-overlay", "weave-tests"];
 
 /// Test binary, as nextest lists it.
 #[derive(Debug, Clone, Deserialize)]
@@ -49,12 +51,15 @@ impl Binary {
         for function in output.lines().filter_map(|line| line.strip_suffix(": test")) {
             let ignored = format!("test {function} ... ignored");
             let reason = output.lines().find_map(|line| line.strip_prefix(&ignored));
-            let requirements = match reason {
+            let mut requirements = match reason {
                 Some(reason) => {
                     Requirement::parse_list(reason.trim_start_matches(", ")).context(function.to_owned())?
                 }
                 None => BTreeSet::new(),
             };
+            if requirements.contains(&Requirement::Root) && USE_BPF.contains(&self.package()) {
+                requirements.insert(Requirement::Bpf);
+            }
             tests.push(Test {
                 binary: self.clone(),
                 function: function.to_owned(),
@@ -62,6 +67,10 @@ impl Binary {
             });
         }
         Ok(tests)
+    }
+
+    fn package(&self) -> &str {
+        self.id.split("::").next().unwrap_or_default()
     }
 
     fn program(&self) -> String {
@@ -75,14 +84,18 @@ impl Test {
         format!("{}::{}", self.binary.name.replace('-', "_"), self.function)
     }
 
+    /// Returns whether the test runs as root.
+    pub fn needs_root(&self) -> bool {
+        self.requirements.contains(&Requirement::Root)
+    }
+
     /// Returns whether `name` is this test, or its package, binary or module.
     pub fn matches(&self, name: &str) -> bool {
         let name = name.replace('-', "_");
         let module = format!("{name}::");
         let full = self.name();
-        let package = self.binary.id.split("::").next().unwrap_or_default();
         full == name
-            || package.replace('-', "_") == name
+            || self.binary.package().replace('-', "_") == name
             || full.ends_with(&format!("::{name}"))
             || full.starts_with(&module)
             || self.function.starts_with(&module)

@@ -7,10 +7,11 @@ use std::{fs, thread};
 use anyhow::{Context, Result, anyhow, ensure};
 
 use super::binaries::{END_TO_END, Test};
+use super::group::{self, Group, SMOKE};
 use super::nextest::Build;
 use super::requirement::Requirement;
 use super::results::{Finished, Outcome};
-use super::{Results, selection, two_machines};
+use super::{Results, Tier, selection, two_machines};
 use crate::shell::{root, target};
 use crate::vm::{Arch, Guest, Kernel, Machine, unpack_open_vswitch};
 use crate::{build, setup};
@@ -20,35 +21,6 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// Largest number of machines at a time. Each may take 3 GB.
 const MAX_MACHINES: usize = 4;
 
-/// Short group for the oldest kernel, and for the table.
-const SMOKE: &str = "smoke";
-const SMOKE_TESTS: [&str; 3] = [
-    "kernel",
-    "esp::nothing_is_in_clear_from_launch_to_reset",
-    "ovs::a_host_without_bpf_uses_open_vswitch",
-];
-/// Group of all tests that need a datapath which a developer's kernel may lack.
-const DATAPATHS: &str = "datapaths";
-/// The part of [`DATAPATHS`] that fits into `.ci/run` on two emulating processors.
-const CORE_DATAPATHS: &str = "core-datapaths";
-const CORE_DATAPATHS_TESTS: [&str; 10] = [
-    "esp::esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair",
-    "esp::keys_and_the_password_change_without_a_lost_packet",
-    "esp::other_programs_cannot_turn_the_encryption_off",
-    "esp::traffic_is_esp_in_all_lanes",
-    "esp::unencrypted_packets_from_the_address_of_a_neighbour_are_refused",
-    "netkit::containers_on_netkit_skip_the_queue_and_keep_every_check",
-    "ovs::a_host_without_bpf_uses_open_vswitch",
-    "ovs::flows_outlive_the_daemon_and_are_repaired",
-    "ovs::the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve",
-    "transports::the_ipsec_of_the_hosts_protects_containers",
-];
-/// Group of tests that run on every kernel, but use ESP if there is any.
-const OPTIONAL_ESP: &str = "optional-esp";
-const OPTIONAL_ESP_TESTS: [&str; 2] = [
-    "esp::a_launch_with_a_password_ends_unencrypted_traffic",
-    "host_keys::a_revoked_host_loses_its_keys_for_encrypted_traffic",
-];
 /// Start of the lines `FEATURE NAME: VALUE` in the output of tests, which become the cells of the table.
 const FEATURE: &str = "FEATURE ";
 /// Document with the table of kernels.
@@ -76,29 +48,6 @@ pub fn run(kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) -> R
     results
 }
 
-/// Returns the tests that `name` selects.
-fn select(mut tests: Vec<Test>, name: Option<&str>) -> Result<Vec<Test>> {
-    let names: &[&str] = match name {
-        None => return Ok(tests),
-        Some(SMOKE) => &SMOKE_TESTS,
-        Some(DATAPATHS) => &["ovs"],
-        Some(CORE_DATAPATHS) => &CORE_DATAPATHS_TESTS,
-        Some(OPTIONAL_ESP) => &OPTIONAL_ESP_TESTS,
-        Some(name) => &[name],
-    };
-    for name in names {
-        ensure!(
-            tests.iter().any(|test| test.matches(name)),
-            "no test is called {name}"
-        );
-    }
-    tests.retain(|test| {
-        let needs_datapath = test.requirements.iter().any(|one| one.is_datapath());
-        name == Some(DATAPATHS) && needs_datapath || names.iter().any(|name| test.matches(name))
-    });
-    Ok(tests)
-}
-
 /// Tests on one kernel.
 struct Run {
     /// Kernel and architecture, as on the command line.
@@ -119,15 +68,13 @@ impl Run {
             ]
             .map(str::to_owned)
             .into(),
-            Some(SMOKE | DATAPATHS | CORE_DATAPATHS | OPTIONAL_ESP | two_machines::NAME) => {
-                selection::cargo_options(END_TO_END)?
-            }
+            Some(two_machines::NAME) => selection::cargo_options(END_TO_END)?,
             Some(name) => selection::cargo_options(name)?,
         };
         // Runs on other kernels install the same programs, and write the same files.
         let preparation = fs::File::create(target().join("kernel-tests.lock"))?;
         preparation.lock()?;
-        setup::for_tests()?;
+        setup::for_tests(Tier::Second)?;
         let guest = Guest::prepare(kernel, arch)?;
         if name != Some(SMOKE) {
             unpack_open_vswitch()?;
@@ -151,14 +98,18 @@ impl Run {
         for binary in &build.binaries {
             tests.extend(binary.tests(|script| machine.output(script))?);
         }
-        let mut tests = select(tests, name)?;
-        // The kernel of a group was chosen for it, so none of its tests is skipped.
-        if !matches!(name, Some(SMOKE | DATAPATHS | CORE_DATAPATHS)) {
-            // Kubernetes is too slow in an emulated machine.
-            tests = results.runnable(tests, |one| {
-                one != Requirement::Kubernetes && machine.output(&one.probe()).is_ok()
-            });
+        if let Some(name) = name {
+            tests = group::select(tests, name)?;
         }
+        let is_group = name.and_then(Group::named).is_some();
+        let tests = results.runnable(tests, |requirement| match requirement {
+            // Kubernetes is too slow in an emulated machine.
+            Requirement::Kubernetes => false,
+            // The kernels are known, so a test of a group fails if anything else is missing.
+            Requirement::Netkit if is_group => kernel.has_netkit(),
+            _ if is_group => true,
+            _ => machine.output(&requirement.probe()).is_ok(),
+        });
         ensure!(!tests.is_empty(), "this kernel can run none of these tests");
 
         let mut finished = Vec::new();

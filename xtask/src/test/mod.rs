@@ -1,12 +1,13 @@
-//! `cargo xtask test`: runs all checks and tests, or a selection. `.ci/run` calls it.
+//! `cargo xtask test`: runs the tests of one tier, or those with a name.
 
 mod binaries;
-mod checks;
+mod group;
 pub mod kernels;
 mod nextest;
 mod requirement;
 mod results;
 mod selection;
+mod tier;
 mod two_machines;
 
 use std::process::Command;
@@ -14,99 +15,65 @@ use std::thread::{self, JoinHandle};
 
 use anyhow::{Result, anyhow, ensure};
 
-use crate::shell::{as_root, run as run_command, stdout_of};
+use crate::shell::{as_root, stdout_of};
 use crate::vm::Arch;
-use crate::{audit, book, build, setup, setup_kubernetes};
+use crate::{build, setup, setup_kubernetes};
 use binaries::{END_TO_END, Test};
 use nextest::Build;
 use requirement::Requirement;
 use results::Outcome;
 pub use results::Results;
+pub use tier::Tier;
 
-/// Checks and tests to run.
+/// Tests to run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope<'a> {
-    /// Format, lints, and all tests but those with Kubernetes.
-    Default,
-    /// Also those, the documentation of the code, the manual, and the audit.
-    All,
-    /// Only the test, module or crate with this name.
+    /// The tests of exactly this tier.
+    Tier(Tier),
+    /// The test, module, crate or group with this name.
     Named(&'a str),
 }
 
-/// Runs checks and tests. Only a failed build stops the run.
+/// Runs tests. Only a failed build stops the run.
 pub fn run(scope: Scope) -> Results {
     let mut results = Results::default();
-    let is_whole = !matches!(scope, Scope::Named(_));
     let mut installation = None;
-    if is_whole {
+    if let Scope::Tier(tier) = scope {
+        // sudo asks for its password here, and not in the middle of the compiler's output.
+        let has_root = is_met(Requirement::Root);
         results.stage("Setup", |_| {
-            setup::run(setup::Detail::Changes)?;
+            setup::linker(&setup::compiler()?)?;
             setup::nextest()
         });
-        let install = if scope == Scope::All {
-            install_all
-        } else {
-            setup::for_tests
-        };
-        installation = Some(thread::spawn(install));
-        results.stage("Format", |_| checks::format());
+        if has_root {
+            installation = Some(thread::spawn(move || setup::for_tests(tier)));
+        }
     }
-    if scope == Scope::Default {
-        results.stage("Lints", |_| checks::lints());
-    }
-    let built = results.stage("Build", |_| build_tests(scope));
+    let built = results.stage("Build", |results| build_tests(results, scope));
     if let Some(job) = installation {
         results.stage("Rest of the setup", |_| join(job));
     }
     let Some((build, tests)) = built else {
         return results;
     };
-    if scope == Scope::All {
-        results.stage("Examples, and lints of BPF", |_| checks::before_tests());
-        results.stage("Manual", |_| book::run());
-        match audit::actionlint() {
-            Ok(_) => results.stage("Licences and workflow", |_| audit::run()),
-            Err(error) => results.stage(
-                &format!("Licences; the workflow is not checked: {error:#}"),
-                |_| audit::check_dependencies(),
-            ),
-        };
-    }
-    let (unprivileged, rest): (Vec<_>, Vec<_>) =
-        tests.into_iter().partition(|test| test.requirements.is_empty());
-    let (kubernetes, privileged): (Vec<_>, Vec<_>) = rest
+    let (privileged, unprivileged): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::needs_root);
+    let (kubernetes, privileged): (Vec<_>, Vec<_>) = privileged
         .into_iter()
         .partition(|test| test.requirements.contains(&Requirement::Kubernetes));
+    let run_tests = |results: &mut Results, tests, report| run_tests(results, scope, &build, tests, report);
     if !unprivileged.is_empty() {
         results.stage("Tests without root", |results| {
-            run_tests(results, &build, unprivileged, "unprivileged")
+            run_tests(results, unprivileged, "unprivileged")
         });
-    }
-    // Tests without root leave no time unused.
-    let mut background = None;
-    if scope == Scope::All {
-        background = Some(thread::spawn(checks::in_idle_time));
     }
     if !privileged.is_empty() {
-        results.stage("Tests as root", |results| {
-            if !is_whole {
-                setup::for_tests()?;
-            }
-            run_tests(results, &build, privileged, "root")
-        });
+        results.stage("Tests as root", |results| run_tests(results, privileged, "root"));
     }
-    if scope == Scope::Default {
-        results.runnable(kubernetes, |requirement| requirement != Requirement::Kubernetes);
-    } else if !kubernetes.is_empty() {
+    if !kubernetes.is_empty() {
         results.stage("Tests with Kubernetes", |results| {
-            setup::for_tests()?;
             setup_kubernetes::run(None)?;
-            run_tests(results, &build, kubernetes, "kubernetes")
+            run_tests(results, kubernetes, "kubernetes")
         });
-    }
-    if let Some(job) = background {
-        results.stage("Rest of lints and documentation", |_| join(job));
     }
     results
 }
@@ -115,20 +82,22 @@ fn join(job: JoinHandle<Result<()>>) -> Result<()> {
     job.join().map_err(|_| anyhow!("a thread has panicked"))?
 }
 
-/// Installs what the tests need, and downloads the programs of later stages.
-fn install_all() -> Result<()> {
-    setup::for_tests()?;
-    let _its_stage_tries_again = audit::actionlint();
-    let _its_stage_tries_again = audit::cargo_deny();
-    let _its_stage_tries_again = setup_kubernetes::install(setup_kubernetes::Source::CondaForge);
-    Ok(())
+/// Returns whether this machine meets a requirement.
+fn is_met(requirement: Requirement) -> bool {
+    let shell = if requirement.needs_root() {
+        as_root("sh")
+    } else {
+        Ok(Command::new("sh"))
+    };
+    let status = shell.and_then(|mut shell| Ok(shell.args(["-c", &requirement.probe()]).status()?));
+    status.is_ok_and(|status| status.success())
 }
 
 /// Builds the selected tests and the programs that they start.
-fn build_tests(scope: Scope) -> Result<(Build, Vec<Test>)> {
+fn build_tests(results: &mut Results, scope: Scope) -> Result<(Build, Vec<Test>)> {
     let options = match scope {
         Scope::Named(name) => selection::cargo_options(name)?,
-        _ => vec!["--workspace".to_owned(), "--tests".to_owned()],
+        Scope::Tier(_) => vec!["--workspace".to_owned(), "--tests".to_owned()],
     };
     if options
         .iter()
@@ -138,47 +107,62 @@ fn build_tests(scope: Scope) -> Result<(Build, Vec<Test>)> {
     } else {
         build::embedded()?;
     }
-    nextest::clear_reports()?;
     let build = Build::new(&options, Arch::HOST)?;
     let mut tests = Vec::new();
     for binary in &build.binaries {
         tests.extend(binary.tests(|script| stdout_of(Command::new("sh").args(["-c", script])))?);
     }
-    if let Scope::Named(name) = scope {
-        tests.retain(|test| test.matches(name));
-        ensure!(
-            !tests.is_empty(),
-            "no test is called {name}; a new file needs a `mod` line in the main.rs beside it"
-        );
-    }
     // Modules called `tests` have unit tests, which need no lab.
     let needs_lab = |test: &&Test| test.binary.name == END_TO_END && !test.function.contains("::tests::");
     for test in tests.iter().filter(needs_lab) {
         ensure!(
-            !test.requirements.is_empty(),
+            test.needs_root(),
             "add #[ignore = \"needs root\"] to {}",
             test.function
         );
     }
+    let tests = match scope {
+        Scope::Named(name) => group::select(tests, name)?,
+        Scope::Tier(tier) => {
+            tier::check_declarations(&tests)?;
+            results.of_tier(tests, tier)
+        }
+    };
     Ok((build, tests))
 }
 
-fn run_tests(results: &mut Results, build: &Build, tests: Vec<Test>, report: &str) -> Result<()> {
-    let probe = |requirement: Requirement| run_command(as_root("sh")?.args(["-c", &requirement.probe()]));
-    let tests = results.runnable(tests, |requirement| probe(requirement).is_ok());
+fn run_tests(
+    results: &mut Results,
+    scope: Scope,
+    build: &Build,
+    tests: Vec<Test>,
+    report: &str,
+) -> Result<()> {
+    let has_requirements = tests.iter().any(|test| !test.requirements.is_empty());
+    let directory = match scope {
+        Scope::Tier(tier) => format!("{tier}-tier"),
+        Scope::Named(_) => "selected".to_owned(),
+    };
+    if matches!(scope, Scope::Named(_)) && has_requirements {
+        setup::for_tests(tests.iter().map(Tier::of).max().unwrap_or(Tier::First))?;
+    }
+    let tests = results.runnable(tests, is_met);
+    // A newcomer's machine may lack these. No other run may pass without them, as it would test next to nothing.
+    if scope != Scope::Tier(Tier::First) {
+        for requirement in [Requirement::Root, Requirement::Bpf] {
+            ensure!(!results.lacks(requirement), "these tests need {requirement}");
+        }
+    }
     if tests.is_empty() {
-        // A run that tests nothing, or nothing as root for lack of sudo, must not pass.
         ensure!(
-            !results.tests.is_empty() && probe(Requirement::Root).is_ok(),
+            !results.tests.is_empty(),
             "this machine can run none of these tests"
         );
         return Ok(());
     }
-    results.record(build.run(&tests, report)?, |index| {
-        let again = build.run(
-            &tests[index..=index],
-            &format!("repeated-{}", tests[index].function.replace("::", ".")),
-        );
+    results.record(build.run(&tests, &format!("{directory}/{report}"))?, |index| {
+        let name = tests[index].function.replace("::", ".");
+        let again = build.run(&tests[index..=index], &format!("{directory}/repeated-{name}"));
         again.is_ok_and(|finished| finished.iter().all(|test| test.outcome == Outcome::Passed))
     });
     Ok(())

@@ -71,7 +71,7 @@ impl Build {
     /// If nextest has not run all of them. A test that fails is no error.
     pub fn run(&self, tests: &[Test], report: &str) -> Result<Vec<Finished>> {
         let processors = std::thread::available_parallelism()?.get();
-        let needs_root = tests.iter().any(|test| !test.requirements.is_empty());
+        let needs_root = tests.iter().any(Test::needs_root);
         let slots = if needs_root {
             SLOTS_PER_PROCESSOR * processors
         } else {
@@ -124,7 +124,8 @@ impl Build {
             "nextest has failed: {status}"
         );
 
-        let saved = reports()?.join(format!("{report}.xml"));
+        let saved = target().join(format!("reports/{report}.xml"));
+        fs::create_dir_all(saved.parent().context("the report has no directory")?)?;
         fs::rename(self.directory.join("default/junit.xml"), &saved).context("nextest has left no report")?;
         // nextest copies these from the output of a test, though XML forbids them.
         let xml = fs::read_to_string(&saved)?.replace(['\u{fffe}', '\u{ffff}'], "");
@@ -139,18 +140,6 @@ impl Drop for Build {
     fn drop(&mut self) {
         let _only_disk_space = fs::remove_dir_all(&self.directory);
     }
-}
-
-/// Deletes the reports of earlier runs.
-pub fn clear_reports() -> Result<()> {
-    Ok(fs::remove_dir_all(reports()?)?)
-}
-
-/// Returns the directory of the reports.
-fn reports() -> Result<PathBuf> {
-    let directory = target().join("reports");
-    fs::create_dir_all(&directory)?;
-    Ok(directory)
 }
 
 /// Returns the result of each test, from a report in JUnit's format.

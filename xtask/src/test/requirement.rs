@@ -15,6 +15,8 @@ use crate::vm::quote;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Requirement {
     Root,
+    /// Implied by root in the packages whose tests load BPF programs.
+    Bpf,
     Esp,
     Netkit,
     OpenVswitch,
@@ -33,8 +35,9 @@ pub enum Requirement {
 }
 
 impl Requirement {
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 17] = [
         Self::Root,
+        Self::Bpf,
         Self::Esp,
         Self::Netkit,
         Self::OpenVswitch,
@@ -69,6 +72,7 @@ impl Requirement {
     fn name(self) -> &'static str {
         match self {
             Self::Root => "root",
+            Self::Bpf => "BPF",
             Self::Esp => "ESP",
             Self::Netkit => "netkit",
             Self::OpenVswitch => "Open vSwitch",
@@ -87,17 +91,25 @@ impl Requirement {
         }
     }
 
-    /// Returns whether this is a feature of the kernel. `.ci/run` runs all such tests in a virtual machine.
+    /// Returns whether this is a feature of the kernel. Virtual machines run such tests.
     pub fn is_datapath(self) -> bool {
         matches!(self, Self::Esp | Self::Netkit | Self::OpenVswitch)
     }
 
-    /// Returns a shell command for root that succeeds if the requirement is met. It changes nothing on the machine, and
+    /// Returns whether the probe has to run as root.
+    pub fn needs_root(self) -> bool {
+        self != Self::Promtool
+    }
+
+    /// Returns a shell command that succeeds if the requirement is met. It changes nothing on the machine, and
     /// does not use weave's own probes, which are under test.
     pub fn probe(self) -> String {
         let built = |path| format!("test -e {}", quote(&target().join(path).to_string_lossy()));
         let script = match self {
             Self::Root => "true",
+            Self::Bpf => {
+                "unshare --mount sh -c 'mount -t bpf bpf /sys/fs/bpf && bpftool map create /sys/fs/bpf/probe type lpm_trie key 8 value 4 entries 1 flags 1 name probe'"
+            }
             Self::Esp => {
                 "ip xfrm state add src 192.0.2.1 dst 192.0.2.2 proto esp spi 256 aead 'rfc4106(gcm(aes))' twenty-bytes-of-key. 128"
             }
@@ -118,17 +130,19 @@ impl Requirement {
             Self::Podman4 => r"podman --version | grep 'version 4\.'",
             Self::Promtool => "promtool --version",
         };
-        format!("unshare --net sh -c {} >/dev/null 2>&1", quote(script))
+        let isolation = if self.needs_root() { "unshare --net " } else { "" };
+        format!("{isolation}sh -c {} >/dev/null 2>&1", quote(script))
     }
 
     fn advice(self) -> &'static str {
         match self {
             Self::Root => "run as root, or as a user who may use sudo",
+            Self::Bpf => "run outside a container, on a kernel with CONFIG_BPF_SYSCALL",
             Self::Esp | Self::Netkit | Self::OpenVswitch => "cargo xtask test --kernel 6.12 datapaths",
-            Self::Kubernetes => "cargo xtask test --kubernetes",
+            Self::Kubernetes => "cargo xtask test kubernetes",
             Self::Helm => "cargo xtask setup --kubernetes=conda-forge",
-            Self::Schemathesis => "cargo xtask test, with access to PyPI",
-            Self::Compose2 => "cargo xtask test, with micromamba installed",
+            Self::Schemathesis => "run the tests with access to PyPI",
+            Self::Compose2 => "install Docker's Compose plugin",
             Self::Criu => "install a version that supports this kernel",
             Self::Promtool => "install Prometheus",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",

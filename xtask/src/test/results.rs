@@ -9,10 +9,13 @@ use anyhow::Result;
 
 use super::binaries::Test;
 use super::requirement::Requirement;
+use super::tier::Tier;
 use crate::shell::heading;
 
 /// Number of slow tests in the summary.
 const SLOWEST: usize = 5;
+/// Largest number of skipped tests that the summary names for one requirement.
+const MAX_NAMED: usize = 25;
 /// Largest number of failed tests in a stage that are repeated. More do not fail by chance.
 const MAX_REPEATED: usize = 3;
 
@@ -39,6 +42,8 @@ pub struct Results {
     stages: Vec<Finished>,
     pub tests: Vec<Finished>,
     skipped: BTreeMap<Requirement, Vec<String>>,
+    /// Number of tests in each tier after the one that has run.
+    later: BTreeMap<Tier, usize>,
 }
 
 impl Results {
@@ -62,6 +67,20 @@ impl Results {
             time,
         });
         result.ok()
+    }
+
+    /// Returns the tests of a tier, and records those of later tiers as left out.
+    pub fn of_tier(&mut self, mut tests: Vec<Test>, tier: Tier) -> Vec<Test> {
+        for later in tests.iter().map(Tier::of).filter(|own| *own > tier) {
+            *self.later.entry(later).or_default() += 1;
+        }
+        tests.retain(|test| Tier::of(test) == tier);
+        tests
+    }
+
+    /// Returns whether a test was skipped for lack of this requirement.
+    pub fn lacks(&self, requirement: Requirement) -> bool {
+        self.skipped.contains_key(&requirement)
     }
 
     /// Returns the tests whose requirements are met, and records the others as skipped.
@@ -116,7 +135,13 @@ impl Results {
             self.tests.iter().take(SLOWEST).for_each(print_time);
         }
         for (requirement, names) in &self.skipped {
-            println!("Skipped for lack of {requirement}:\n    {}", names.join("\n    "));
+            println!("Skipped for lack of {requirement}: {}", names.len());
+            if names.len() <= MAX_NAMED {
+                println!("    {}", names.join("\n    "));
+            }
+        }
+        for (tier, count) in &self.later {
+            println!("Left out: {count} tests of the {tier} tier. {}.", tier.advice());
         }
         for test in self.with_outcome(Outcome::Flaky) {
             println!(
@@ -135,7 +160,11 @@ impl Results {
         let failed = self.with_outcome(Outcome::Failed).count();
         let flaky = self.with_outcome(Outcome::Flaky).count();
         let skipped: usize = self.skipped.values().map(Vec::len).sum();
-        println!("{passed} passed, {failed} failed, {flaky} flaky, {skipped} skipped");
+        if self.tests.is_empty() {
+            println!("{failed} of {} steps failed", self.stages.len());
+        } else {
+            println!("{passed} passed, {failed} failed, {flaky} flaky, {skipped} skipped");
+        }
         if failed == 0 && (flaky == 0 || allows_flaky) {
             ExitCode::SUCCESS
         } else {

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use serde::Deserialize;
 
+use super::binaries::END_TO_END;
+use super::group::Group;
 use crate::shell::{cargo, stdout_of};
 
 /// Relevant part of the output of `cargo metadata`.
@@ -29,13 +31,19 @@ struct Target {
     test: bool,
 }
 
-/// Returns the options with which Cargo builds the tests called `name`: a crate, a file in a directory `tests`, or a test.
+/// Returns the options with which Cargo builds the tests called `name`: a group, a crate, a file in a directory `tests`, or
+/// a test.
 ///
 /// # Errors
 /// If there are no such tests.
 pub fn cargo_options(name: &str) -> Result<Vec<String>> {
     let metadata = stdout_of(cargo().args(["metadata", "--no-deps", "--format-version=1", "--locked"]))?;
     let packages = serde_json::from_str::<Metadata>(&metadata)?.packages;
+    let name = if Group::named(name).is_some() {
+        END_TO_END
+    } else {
+        name
+    };
     let name = name.replace('-', "_");
     let first = name.split("::").next().unwrap_or_default();
     let function = format!("fn {}(", name.rsplit("::").next().unwrap_or_default());

@@ -44,6 +44,11 @@ pub enum Kernel {
 }
 
 impl Kernel {
+    /// Returns whether netkit works as a bridge port, which it does since Linux 6.10.
+    pub fn has_netkit(self) -> bool {
+        matches!(self, Self::Trixie | Self::Newest)
+    }
+
     fn suites(self) -> &'static [&'static str] {
         match self {
             Self::Bullseye => &["bullseye", "bullseye-security"],

@@ -1,0 +1,103 @@
+//! `cargo xtask lint`: checks of the sources, the documents and the dependencies.
+
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::Result;
+
+use crate::shell::{cargo, compile, root, run as run_command, stdout_of, target};
+use crate::test::Results;
+use crate::{audit, book, build, setup};
+
+const DENY_WARNINGS: &str = "-Dwarnings";
+
+/// Runs all checks, also after one has failed.
+pub fn run() -> Results {
+    let mut results = Results::default();
+    results.stage("Format", |_| format());
+    // These share directories with the build, so they come first and end soon.
+    results.stage("Examples, and lints of BPF", |_| {
+        // Files that appear later would make the next run check most crates again.
+        build::embedded()?;
+        setup::rust_component("clippy", "clippy")?;
+        stdout_of(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"]))?;
+        compile(&mut clippy_ebpf())
+    });
+    results.stage("Manual", |_| book::run());
+    match audit::actionlint() {
+        Ok(_) => results.stage("Licences and workflow", |_| audit::run()),
+        Err(error) => results.stage(
+            &format!("Licences; the workflow is not checked: {error:#}"),
+            |_| audit::check_dependencies(),
+        ),
+    };
+    results.stage("Lints", |_| in_idle_time(clippy()));
+    results.stage("Documentation of the code", |_| in_idle_time(documentation()));
+    results
+}
+
+fn format() -> Result<()> {
+    setup::rust_component("rustfmt", "fmt")?;
+    run_command(cargo().args(["fmt", "--all", "--check"]))?;
+    run_command(cargo().args(["fmt", "--check", "--manifest-path=weave-ebpf/Cargo.toml"]))
+}
+
+/// Runs Cargo in the processor time that tests leave unused.
+fn in_idle_time(mut command: Command) -> Result<()> {
+    // Tests run Cargo too, and must not wait for the lock of a job with the lowest priority.
+    command.env("CARGO_TARGET_DIR", target().join("lints"));
+    lower_priority(&mut command);
+    compile(&mut command)
+}
+
+/// Gives a command the lowest priority. A kernel with autogroups shares time among sessions first, and each daemon is one.
+/// The command therefore gets a session of low priority too. Ctrl-C does not reach that, so it ends with this thread.
+fn lower_priority(command: &mut Command) {
+    // SAFETY: between fork and exec only system calls are made, with pointers to constants.
+    unsafe {
+        command.pre_exec(|| {
+            libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+            libc::setpriority(libc::PRIO_PROCESS, 0, 19);
+            let group = libc::open(c"/proc/self/autogroup".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
+            if group >= 0 && libc::setsid() >= 0 {
+                libc::write(group, c"19".as_ptr().cast(), 2);
+            }
+            Ok(())
+        });
+    }
+}
+
+fn clippy() -> Command {
+    let mut command = cargo();
+    command.args(["clippy", "--workspace", "--all-targets", "--locked"]);
+    command.args(["--", DENY_WARNINGS]);
+    command
+}
+
+/// Lints the BPF programs as code for this machine, because clippy for the BPF target would need the source of
+/// `core`. rust-analyzer checks them in the same way.
+fn clippy_ebpf() -> Command {
+    let mut command = cargo();
+    command.args(["clippy", "--quiet", "--all-targets", "--locked"]);
+    command
+        .arg("--manifest-path")
+        .arg(root().join("weave-ebpf/Cargo.toml"));
+    command.arg("--target-dir").arg(target().join("ebpf"));
+    command.args(["--", DENY_WARNINGS]);
+    command
+}
+
+fn documentation() -> Command {
+    let mut command = cargo();
+    command.args(["doc", "--quiet", "--workspace", "--no-deps"]);
+    command.args(["--locked", "--keep-going"]);
+    command.env("RUSTDOCFLAGS", DENY_WARNINGS);
+    // With the variables that `cargo clippy` sets, Cargo uses its results instead of checking each crate again.
+    let driver = Path::new(command.get_program()).with_file_name("clippy-driver");
+    if driver.is_file() {
+        command.env("RUSTC_WORKSPACE_WRAPPER", driver);
+        command.env("CLIPPY_ARGS", format!("{DENY_WARNINGS}__CLIPPY_HACKERY__"));
+    }
+    command
+}

@@ -1,0 +1,116 @@
+//! Saved results of the stages, in `target/qualify`: a log and an outcome for each, and `report.txt` for all.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+
+use super::stages::{STAGES, Stage};
+use crate::setup;
+use crate::shell::{root, stdout_of, target};
+
+/// Result of a stage that has run to its end.
+#[derive(Serialize, Deserialize)]
+pub struct Outcome {
+    pub has_passed: bool,
+    pub seconds: u64,
+    /// Last line of each command, which has its totals or its error.
+    pub last_lines: Vec<String>,
+}
+
+/// Results for the present sources.
+pub struct Report {
+    directory: PathBuf,
+    /// Digest of the sources. Outcomes are saved with it, and count only while it stays the same.
+    sources: u64,
+}
+
+impl Report {
+    /// Reads the sources, and creates the directory.
+    pub fn open() -> Result<Self> {
+        let directory = target().join("qualify");
+        fs::create_dir_all(&directory)?;
+        Ok(Self {
+            directory,
+            sources: digest_of_sources()?,
+        })
+    }
+
+    /// Returns the path of a stage's log.
+    pub fn log(&self, stage: &Stage) -> PathBuf {
+        self.directory.join(format!("{}.log", stage.name))
+    }
+
+    fn file(&self, stage: &Stage) -> PathBuf {
+        self.directory.join(format!("{}.json", stage.name))
+    }
+
+    /// Returns `None` unless the stage has run to its end on the present sources.
+    fn outcome(&self, stage: &Stage) -> Option<Outcome> {
+        let saved = fs::read(self.file(stage)).ok()?;
+        let (sources, outcome): (u64, Outcome) = serde_json::from_slice(&saved).ok()?;
+        (sources == self.sources).then_some(outcome)
+    }
+
+    /// Returns whether the stage has passed on the present sources.
+    pub fn has_passed(&self, stage: &Stage) -> bool {
+        self.outcome(stage).is_some_and(|outcome| outcome.has_passed)
+    }
+
+    /// Deletes the outcome of a stage that starts again, and may be interrupted.
+    pub fn forget(&self, stage: &Stage) -> Result<()> {
+        Ok(fs::write(self.file(stage), "")?)
+    }
+
+    /// Saves the outcome of a stage.
+    pub fn save(&self, stage: &Stage, outcome: &Outcome) -> Result<()> {
+        let saved = serde_json::to_vec(&(self.sources, outcome))?;
+        Ok(fs::write(self.file(stage), saved)?)
+    }
+
+    /// Writes the report of all stages into its file, and returns it.
+    pub fn write(&self) -> Result<String> {
+        let mut text = format!("{:<20}{:<8}{:<9}{:>7}\n", "STAGE", "TIER", "RESULT", "TIME");
+        for stage in STAGES {
+            write!(text, "{:<20}{:<8}", stage.name, stage.tier.to_string())?;
+            let Some(outcome) = self.outcome(stage) else {
+                writeln!(text, "not run")?;
+                continue;
+            };
+            let result = if outcome.has_passed { "passed" } else { "FAILED" };
+            let details = outcome.last_lines.join("; ");
+            writeln!(text, "{result:<9}{:>5} s  {details}", outcome.seconds)?;
+        }
+        let passed = STAGES.iter().filter(|stage| self.has_passed(stage)).count();
+        writeln!(
+            text,
+            "{passed} of {} stages have passed on these sources. This report and the logs are in {}",
+            STAGES.len(),
+            self.directory.display()
+        )?;
+        fs::write(self.directory.join("report.txt"), &text)?;
+        Ok(text)
+    }
+}
+
+/// Returns a digest of all files that Git doesn't ignore, whether or not they are committed.
+fn digest_of_sources() -> Result<u64> {
+    setup::need(&[("git", "git")])?;
+    let mut git = Command::new("git");
+    git.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
+    let listing = stdout_of(git.current_dir(root())).context("run this in a clone of the repository")?;
+    let mut paths = Vec::from_iter(listing.split_terminator('\0'));
+    // Git lists new files apart, so a commit would change the order.
+    paths.sort_unstable();
+    let mut digest = DefaultHasher::new();
+    for path in paths {
+        if let Ok(content) = fs::read(root().join(path)) {
+            (path, content).hash(&mut digest);
+        }
+    }
+    Ok(digest.finish())
+}

@@ -1,0 +1,105 @@
+//! Groups of end-to-end tests, which are run again on another kernel or engine. A group's name works like that of a test.
+
+use anyhow::{Result, ensure};
+
+use super::binaries::Test;
+
+/// Named selection of tests.
+pub struct Group {
+    name: &'static str,
+    /// Names of tests and modules.
+    members: &'static [&'static str],
+    /// Whether the group also has each test that needs ESP, netkit or Open vSwitch.
+    has_all_datapaths: bool,
+}
+
+/// Name of the short group for the oldest kernel, and for the table of kernels.
+pub const SMOKE: &str = "smoke";
+
+const GROUPS: [Group; 4] = [
+    Group {
+        name: SMOKE,
+        members: &[
+            "kernel",
+            "esp::nothing_is_in_clear_from_launch_to_reset",
+            "ovs::a_host_without_bpf_uses_open_vswitch",
+        ],
+        has_all_datapaths: false,
+    },
+    // The main tests of the datapaths that a developer's kernel may lack.
+    Group {
+        name: "core-datapaths",
+        members: &[
+            "kernel",
+            "esp::esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair",
+            "esp::keys_and_the_password_change_without_a_lost_packet",
+            "esp::other_programs_cannot_turn_the_encryption_off",
+            "esp::traffic_is_esp_in_all_lanes",
+            "esp::unencrypted_packets_from_the_address_of_a_neighbour_are_refused",
+            "netkit::containers_on_netkit_skip_the_queue_and_keep_every_check",
+            "ovs::flows_outlive_the_daemon_and_are_repaired",
+            "ovs::the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve",
+            "transports::the_ipsec_of_the_hosts_protects_containers",
+        ],
+        has_all_datapaths: false,
+    },
+    // The members run on every kernel, and use ESP or Open vSwitch if it has them.
+    Group {
+        name: "datapaths",
+        members: &[
+            "kernel",
+            "ovs",
+            "esp::a_launch_with_a_password_ends_unencrypted_traffic",
+            "host_keys::a_revoked_host_loses_its_keys_for_encrypted_traffic",
+        ],
+        has_all_datapaths: true,
+    },
+    // Engines differ most in when they call the plugin, and in what they have set up by then.
+    Group {
+        name: "container-start",
+        members: &[
+            "docker_lifecycle::containers_are_attached_before_their_command_starts",
+            "endpoints::every_way_of_attaching_passes_the_same_cases",
+            "networks::plugin::docker_networks_are_named_networks",
+            "plugin::a_docker_network_connects_two_hosts_and_survives_a_restart",
+            "plugin::stopped_containers_start_whatever_happens_to_the_network",
+            "policy::exits::a_container_with_rules_does_not_start_if_the_daemon_dies_meanwhile",
+            "policy::exits::rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon",
+            "policy::plugin::plugin_containers_have_their_rules_from_the_first_packet",
+            "policy::sandbox::a_sandbox_reaches_what_its_label_lists_and_nothing_else",
+        ],
+        has_all_datapaths: false,
+    },
+];
+
+impl Group {
+    /// Returns the group with this name.
+    pub fn named(name: &str) -> Option<&'static Self> {
+        GROUPS.iter().find(|group| group.name == name)
+    }
+
+    fn contains(&self, test: &Test) -> bool {
+        let needs_datapath = test.requirements.iter().any(|one| one.is_datapath());
+        self.has_all_datapaths && needs_datapath || self.members.iter().any(|name| test.matches(name))
+    }
+}
+
+/// Returns the tests that `name` selects: a group, crate, module or test.
+///
+/// # Errors
+/// If the name, or a member of the group, matches no test.
+pub fn select(mut tests: Vec<Test>, name: &str) -> Result<Vec<Test>> {
+    let group = Group::named(name);
+    let names = group.map_or(std::slice::from_ref(&name), |group| group.members);
+    for name in names {
+        ensure!(
+            tests.iter().any(|test| test.matches(name)),
+            "no test is called {name}; a new file needs a `mod` line in the main.rs beside it"
+        );
+    }
+    match group {
+        Some(group) => tests.retain(|test| group.contains(test)),
+        None => tests.retain(|test| test.matches(name)),
+    }
+    Ok(tests)
+}
