@@ -192,12 +192,7 @@ impl<'a> Engine<'a> {
         let mut command = self.command("sh")?;
         command.args(["-c", DOCKERD, "sh", &directory, self.host.netns()]);
         command.args(extra_args);
-        if let Ok(suite) = std::env::var(ENGINE_VARIABLE) {
-            let programs = target_dir().join(format!("tools/docker-{suite}/usr/sbin"));
-            ensure!(
-                programs.exists(),
-                "needs Docker from Debian {suite}: cargo xtask test"
-            );
+        if let Some(programs) = selected_programs()? {
             command.env("ENGINE_PATH", programs);
         }
         let dockerd = Background::start(&mut command)?;
@@ -269,8 +264,7 @@ impl<'a> Engine<'a> {
     /// # Errors
     /// If Compose 2 is missing.
     pub fn install_compose(&self) -> Result<()> {
-        let program = target_dir().join("tools/compose/bin/docker-compose");
-        ensure!(program.exists(), "needs Compose 2: cargo xtask test");
+        let program = compose_program()?;
         let plugins = directory(self.host)?.join("client/cli-plugins");
         fs::create_dir_all(&plugins)?;
         Ok(symlink(program, plugins.join("docker-compose"))?)
@@ -379,6 +373,29 @@ impl<'a> Engine<'a> {
     pub fn owned(&self) -> Result<String> {
         owned(self.host)
     }
+}
+
+/// Returns the directory with `dockerd` if the environment selects another engine than the installed one.
+pub(crate) fn selected_programs() -> Result<Option<PathBuf>> {
+    let Ok(suite) = std::env::var(ENGINE_VARIABLE) else {
+        return Ok(None);
+    };
+    let programs = target_dir().join(format!("tools/docker.io-{suite}/usr/sbin"));
+    ensure!(
+        programs.exists(),
+        "needs Docker from Debian {suite}: cargo xtask test"
+    );
+    Ok(Some(programs))
+}
+
+/// Returns the path of Compose 2.
+///
+/// # Errors
+/// If `cargo xtask test` has not provided it.
+pub fn compose_program() -> Result<PathBuf> {
+    let program = target_dir().join("tools/docker-compose");
+    ensure!(program.exists(), "needs Compose 2: cargo xtask test");
+    Ok(program)
 }
 
 /// Returns all allocated addresses of a host with their owners, as JSON from the daemon.

@@ -6,13 +6,15 @@ use anyhow::Result;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::lab::firewall::SLEEVE_PORT;
-use crate::lab::{Host, Options, netns};
+use crate::lab::{Host, Options, Plan, netns};
 use crate::process::{LIMIT, wait_for_without_backoff};
 
-/// Password of the encrypted case.
+/// Password for clusters without host keys.
 pub const PASSWORD: &str = "correct horse battery staple";
-/// State of an unencrypted connection in `status connections`.
-pub const PLAIN: &str = "established sleeve";
+/// State of a connection within trusted subnets in `status connections`.
+pub const UNENCRYPTED: &str = "established unencrypted sleeve";
+/// State of a connection of an open cluster in `status connections`.
+pub const OPEN: &str = "established sleeve";
 /// State of an encrypted connection in `status connections`.
 pub const ENCRYPTED: &str = "established encrypted sleeve";
 
@@ -45,11 +47,12 @@ pub fn next_sender_id(host: &Host) -> Result<[u8; 6]> {
     })
 }
 
-/// Returns two cases, without and with a password: name of the lab, options, and state in `status connections`.
-pub fn cases(name: &str) -> [(String, Options, &'static str); 2] {
-    let plain = Options::new().no_fastdp();
+/// Returns two cases of `plan` on sleeve, without and with encryption: name of the lab, its plan, and the state in `status
+/// connections`.
+pub fn cases(name: &str, plan: Plan) -> [(String, Plan, &'static str); 2] {
+    let plan = plan.options(Options::new().no_fastdp());
     [
-        (name.to_owned(), plain.clone(), PLAIN),
-        (format!("{name}-sealed"), plain.password(PASSWORD), ENCRYPTED),
+        (name.to_owned(), plan.clone().trusted(), UNENCRYPTED),
+        (format!("{name}-sealed"), plan, ENCRYPTED),
     ]
 }

@@ -140,12 +140,8 @@ impl Soak {
 
     /// Adds the test's launch options to `plan`, which must be [`Plan::mesh`] with two hosts.
     pub fn plan(&self, plan: Plan) -> Plan {
-        let options = Options::new().no_fastdp();
-        plan.options(if self.sealed {
-            options.password("correct horse battery staple")
-        } else {
-            options
-        })
+        let plan = plan.options(Options::new().no_fastdp());
+        if self.sealed { plan } else { plan.trusted() }
     }
 
     /// Runs the test in a new lab of [`Soak::plan`].

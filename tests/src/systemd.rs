@@ -32,7 +32,8 @@ exec unshare --mount --uts --ipc --pid --cgroup --fork --kill-child sh -c "$3" s
 "#;
 
 /// Script that creates the root file system and starts systemd. `$1` is the host's directory, `$2` its name, `$4` the path
-/// of `weave-ctl`, or empty to leave weave out, `$5` the directory of its service units.
+/// of `weave-ctl`, or empty to leave weave out, `$5` the directory of its service units, `$6` that of Docker's
+/// programs, or empty for the installed ones.
 const BOOT: &str = r#"
 set -e
 mount --make-rprivate /
@@ -73,6 +74,7 @@ mkdir -p dpkg/up dpkg/work root/var/lib/dpkg
 install -D -m 755 "$1/docker/runtime" root/usr/local/bin/lab-runtime
 rm -rf root/etc/systemd/system root/etc/default/weave root/etc/fstab root/lib/systemd/system/docker.* \
     root/usr/local/bin/weave* root/usr/local/lib/systemd/system/weave*
+[ -z "$6" ] || mount --bind -o ro "$6" root/usr/local/sbin
 mkdir -p root/etc/systemd/system
 cp "$1"/units/* root/etc/systemd/system
 if [ -n "$4" ]; then
@@ -91,7 +93,7 @@ const TARGET: &str = "[Unit]\nDescription=A host of the lab\nDefaultDependencies
 
 /// Service unit of Docker, with the default options for networks.
 const DOCKER: &str = "[Unit]\nDescription=Docker\n[Service]\nType=notify\nDelegate=yes\nKillMode=process\n\
-    ExecStart=/usr/sbin/dockerd \
+    ExecStart=dockerd \
     --exec-opt native.cgroupdriver=cgroupfs --add-runtime lab=/usr/local/bin/lab-runtime --default-runtime lab\n";
 
 /// Running systemd.
@@ -135,9 +137,10 @@ impl<'a> Systemd<'a> {
         fs::write(directory.join("units/docker.service"), DOCKER)?;
         let text = |path: &Path| path.display().to_string();
         let units = crate::lab::repository().join("contrib/systemd");
+        let engine = crate::engine::selected_programs()?.unwrap_or_default();
         #[rustfmt::skip]
         let init = host.spawn(&["sh", "-c", CREATE_CGROUPS, "sh", &text(directory), host.netns(), BOOT,
-                                &text(program), &text(&units)])?;
+                                &text(program), &text(&units), &text(&engine)])?;
         let systemd = Self { host, init };
         let up = wait_for("systemd", LIMIT, || {
             let state = systemd.run(&["systemctl", "is-system-running"])?;

@@ -6,7 +6,7 @@ use weave_tests::lab::{Lab, Place, Plan};
 #[test]
 #[ignore = "needs root"]
 fn hosts_on_one_lan_outlive_the_public_host_and_find_it_at_the_second_address_of_the_token() {
-    Plan::mesh(3).without_keys().test("addresses", |lab: &Lab| {
+    Plan::mesh(3).test("addresses", |lab: &Lab| {
         lab.internet(&[Place::Public, Place::Filtering, Place::SameLan])?;
         let [hub, left, right] = lab.hosts() else {
             unreachable!()

@@ -75,7 +75,7 @@ fn wait_ps(ps: impl Fn() -> Result<String>, end: &str) -> Result<()> {
 #[ignore = "needs root"]
 fn limits_apply_to_both_directions_of_every_path() {
     Plan::mesh(3)
-        .without_keys()
+        .trusted()
         .host_options(3, Options::new().no_fastdp())
         .test("rate", |lab: &Lab| {
             lab.launch_all(&[])?;
@@ -137,7 +137,7 @@ fn limits_apply_to_both_directions_of_every_path() {
 #[test]
 #[ignore = "needs root"]
 fn limits_are_kept_repaired_and_removed() {
-    Plan::mesh(1).without_keys().test("ratelife", |lab: &Lab| {
+    Plan::mesh(1).test("ratelife", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--no-spoof-check"])?;
         let (limited, other) = (host.endpoint("limited")?, host.endpoint("other")?);
@@ -205,7 +205,7 @@ fn limits_are_kept_repaired_and_removed() {
 #[test]
 #[ignore = "needs root"]
 fn cni_sets_a_limit_for_each_direction() {
-    Plan::mesh(1).without_keys().test("ratecni", |lab: &Lab| {
+    Plan::mesh(1).test("ratecni", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let (runtime, other) = (Runtime::new(host)?, host.endpoint("other")?);

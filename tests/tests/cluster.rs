@@ -19,7 +19,7 @@ fn status_lines(host: &Host, page: &str) -> Result<Vec<String>> {
 #[test]
 #[ignore = "needs root"]
 fn connect_replace_and_forget() {
-    Plan::mesh(3).without_keys().test("connect", |lab: &Lab| {
+    Plan::mesh(3).trusted().test("connect", |lab: &Lab| {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -36,8 +36,8 @@ fn connect_replace_and_forget() {
             "{:?}",
             status_lines(first, "targets")?
         );
-        first.wait_connections(1, "established fastdp")?;
-        second.wait_connections(1, "established fastdp")?;
+        first.wait_connections(1, "established unencrypted fastdp")?;
+        second.wait_connections(1, "established unencrypted fastdp")?;
 
         // `connect --replace` drops the previous targets.
         first.weave(&["connect", "--replace", &three])?.ok()?;
@@ -46,7 +46,7 @@ fn connect_replace_and_forget() {
             "{:?}",
             status_lines(first, "targets")?
         );
-        third.wait_connections(1, "established fastdp")?;
+        third.wait_connections(1, "established unencrypted fastdp")?;
 
         // `forget` removes a target.
         first.weave(&["forget", &three])?.ok()?;
@@ -67,7 +67,7 @@ fn connect_replace_and_forget() {
 #[test]
 #[ignore = "needs root"]
 fn connection_to_a_peer_that_starts_later_is_retried() {
-    Plan::mesh(2).without_keys().test("absent", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("absent", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
@@ -89,7 +89,7 @@ fn connection_to_a_peer_that_starts_later_is_retried() {
 
         // A retry succeeds once the second daemon runs.
         second.launch(&[])?;
-        first.wait_connections(1, "established fastdp")
+        first.wait_connections(1, "established unencrypted fastdp")
     });
 }
 
@@ -135,14 +135,14 @@ fn prime_waits_for_the_ring() {
 #[test]
 #[ignore = "needs root"]
 fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
-    Plan::mesh(2).without_keys().test("rmpeer", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("rmpeer", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
         // Each peer owns one half of the address range from the start.
         let seed = format!("seed={},{}", first.peer_name(), second.peer_name());
         lab.launch_all(&["--ipalloc-init", &seed])?;
-        first.wait_connections(1, "established fastdp")?;
+        first.wait_connections(1, "established unencrypted fastdp")?;
 
         // `rmpeer` refuses to remove a connected peer.
         let refused = first.weave(&["rmpeer", &second.name()])?.fails_with(1)?;
@@ -179,14 +179,14 @@ fn rmpeer_takes_over_the_addresses_of_a_lost_peer() {
 #[test]
 #[ignore = "needs root"]
 fn rmpeer_waits_until_a_failed_host_is_disconnected() {
-    Plan::mesh(3).without_keys().test("rmdead", |lab: &Lab| {
+    Plan::mesh(3).trusted().test("rmdead", |lab: &Lab| {
         let [first, second, dead] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
         let names = lab.hosts().iter().map(Host::peer_name).collect::<Vec<_>>();
         lab.launch_all(&["--ipalloc-init", &format!("seed={}", names.join(","))])?;
         for host in lab.hosts() {
-            host.wait_connections(2, "established fastdp")?;
+            host.wait_connections(2, "established unencrypted fastdp")?;
         }
         // Packets are dropped first, so that the other hosts do not see the connections close.
         let _cut = [lab.block_all(first, dead)?, lab.block_all(second, dead)?];

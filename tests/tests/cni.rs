@@ -118,7 +118,7 @@ fn set_and_clone(config: &mut Value, key: &str, value: Value) -> Value {
 #[ignore = "needs root"]
 fn the_first_packet_reaches_another_host() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("cni-first-packet", |lab: &Lab| {
             lab.launch_all(&[])?;
@@ -127,7 +127,7 @@ fn the_first_packet_reaches_another_host() {
             let (first, _) = here.attached("first")?;
             first.wait_ping(target_address)?;
             for host in lab.hosts() {
-                host.wait_connections(1, "established fastdp")?;
+                host.wait_connections(1, "established unencrypted fastdp")?;
             }
             let open = |container: &Container| {
                 netns::inside(container.netns(), || {

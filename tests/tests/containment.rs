@@ -24,7 +24,7 @@ fn ip_commands(container: &Container, script: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn detach_works_after_a_container_changed_its_interfaces() {
-    Plan::mesh(2).without_keys().test("hiding", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("hiding", |lab: &Lab| {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         one.launch(&[])?;
         two.launch(&[&one.address().to_string()])?;
@@ -81,7 +81,7 @@ fn dig(from: &str, server: &str, name: &str) -> Result<String> {
 #[ignore = "needs root"]
 fn other_machines_cannot_query_weave_dns() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .without_firewall()
         .test("strangers", |lab: &Lab| {
             need("dig")?;
@@ -117,7 +117,7 @@ fn other_machines_cannot_query_weave_dns() {
 #[test]
 #[ignore = "needs root"]
 fn a_host_that_lost_its_data_creates_no_second_address_ring() {
-    Plan::mesh(2).without_keys().test("lost", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("lost", |lab: &Lab| {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         one.launch(&[])?;
         two.launch(&[&one.address().to_string()])?;
@@ -152,7 +152,7 @@ fn a_host_that_lost_its_data_creates_no_second_address_ring() {
 #[test]
 #[ignore = "needs root"]
 fn hosts_that_all_lost_their_data_create_a_ring_once_all_are_connected() {
-    Plan::mesh(3).without_keys().test("all-lost", |lab: &Lab| {
+    Plan::mesh(3).trusted().test("all-lost", |lab: &Lab| {
         let (one, two, three) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let first = one.address().to_string();
         one.launch(&[])?;
@@ -195,7 +195,7 @@ fn hosts_that_all_lost_their_data_create_a_ring_once_all_are_connected() {
 #[test]
 #[ignore = "needs root"]
 fn a_single_host_that_lost_its_data_names_the_way_out() {
-    Plan::mesh(1).without_keys().test("alone-lost", |lab: &Lab| {
+    Plan::mesh(1).test("alone-lost", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let (old, kept) = host.attached("old")?;

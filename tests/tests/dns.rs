@@ -234,7 +234,7 @@ fn short_in_order(host: &Host, args: &str) -> Result<Vec<String>> {
 #[test]
 #[ignore = "needs root"]
 fn dns_options_commands_and_response_sizes() {
-    plan(2).without_keys().test("dnsshapes", |lab: &Lab| {
+    plan(2).test("dnsshapes", |lab: &Lab| {
         need("dig")?;
         let (host, other) = (lab.host(1)?, lab.host(2)?);
 
@@ -314,7 +314,7 @@ fn dns_options_commands_and_response_sizes() {
         }
 
         // With `--no-dns`, DNS commands have no effect and do not fail.
-        other.launch(&["--no-dns"])?;
+        other.launch(&["--no-dns", &host.address().to_string()])?;
         let (_, _) = other.attached("c")?;
         ensure!(weave(other, "dns-args")?.is_empty());
         weave_silently(other, "dns-add 192.0.2.1 -h x.weave.local")?;

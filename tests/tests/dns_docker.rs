@@ -337,7 +337,7 @@ fn attached_docker_containers_have_dns_names() {
 #[test]
 #[ignore = "needs root"]
 fn names_follow_starts_and_stops_of_containers() {
-    Plan::mesh(1).test("dnsrounds", |lab: &Lab| {
+    Plan::members(1).test("dnsrounds", |lab: &Lab| {
         let host = lab.host(1)?;
         let world = World::start(host)?;
         let domain = "--dns-domain=Corp.example.";
@@ -417,7 +417,7 @@ fn names_follow_starts_and_stops_of_containers() {
 #[test]
 #[ignore = "needs root"]
 fn containers_keep_their_own_hosts_entries_and_name_servers() {
-    Plan::mesh(1).without_keys().test("dnsfiles", |lab: &Lab| {
+    Plan::members(1).test("dnsfiles", |lab: &Lab| {
         let host = lab.host(1)?;
         let world = World::start(host)?;
         launch(host, &[])?;

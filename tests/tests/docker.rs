@@ -10,7 +10,7 @@ use weave_tests::process::{LIMIT, wait_for};
 #[test]
 #[ignore = "needs root"]
 fn attach_refuses_docker_containers_with_a_clear_error() {
-    Plan::mesh(1).without_keys().test("nodocker", |lab: &Lab| {
+    Plan::mesh(1).test("nodocker", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         // Docker does not run yet.
@@ -44,7 +44,7 @@ fn attach_refuses_docker_containers_with_a_clear_error() {
         }
         let owned = engine.owned()?;
         ensure!(
-            !owned.contains("/12"),
+            !owned.contains("/13"),
             "a refused container has an address: {owned}"
         );
         Ok(())
@@ -54,7 +54,7 @@ fn attach_refuses_docker_containers_with_a_clear_error() {
 #[test]
 #[ignore = "needs root"]
 fn the_address_of_a_removed_container_is_released() {
-    Plan::mesh(1).test("removed", |lab: &Lab| {
+    Plan::members(1).test("removed", |lab: &Lab| {
         let host = lab.host(1)?;
         // The daemon starts before Docker and must detect when Docker becomes available.
         host.launch(&[])?;

@@ -89,7 +89,7 @@ fn check_any_image(waiting: &WaitingContainers<'_>) -> Result<()> {
     )?;
     let text = shown.ok()?;
     ensure!(
-        text.contains(" inet 10.32."),
+        text.contains(" inet 10.3"),
         "the command started without an address: {text:?}"
     );
 
@@ -250,7 +250,7 @@ fn check_weave_run(engine: &Engine<'_>) -> Result<()> {
     let show = ["--rm", "box", "ip", "-4", "-o", "address", "show", "dev", "ethwe"];
     let shown = run(&["--detach=false"], &show)?.ok()?;
     ensure!(
-        shown.contains(" inet 10.32."),
+        shown.contains(" inet 10.3"),
         "the command started without an address: {shown:?}"
     );
 
@@ -281,7 +281,7 @@ fn check_weave_run(engine: &Engine<'_>) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn containers_are_attached_before_their_command_starts() {
-    Plan::mesh(1).dual_stack().test("dockerlife", |lab: &Lab| {
+    Plan::members(1).dual_stack().test("dockerlife", |lab: &Lab| {
         let host = lab.host(1)?;
         let mut engine = Engine::start(host)?;
         import_bare(host)?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use weave_tests::endpoints::keep_busy;
-use weave_tests::engine::{directory, need};
+use weave_tests::engine::directory;
 use weave_tests::lab::{Host, Lab, Plan, netns};
 use weave_tests::process::{Output, wait_for};
 use weave_tests::proxied::World;
@@ -70,7 +70,7 @@ fn wait_healthy(host: &Host) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn doctor_finds_an_unreachable_owner_of_addresses() {
-    Plan::mesh(3).without_keys().test("doctor-owner", |lab: &Lab| {
+    Plan::mesh(3).trusted().test("doctor-owner", |lab: &Lab| {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -82,7 +82,7 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
         );
         lab.launch_all(&["--ipalloc-init", &seed])?;
         for host in lab.hosts() {
-            host.wait_connections(2, "established fastdp")?;
+            host.wait_connections(2, "established unencrypted fastdp")?;
         }
         lab.hosts().iter().try_for_each(wait_healthy)?;
         let (code, findings) = run_doctor(first)?;
@@ -106,12 +106,12 @@ fn doctor_finds_an_unreachable_owner_of_addresses() {
 #[test]
 #[ignore = "needs root"]
 fn doctor_explains_why_the_fast_path_is_not_used() {
-    Plan::mesh(2).without_keys().test("doctor-sleeve", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("doctor-sleeve", |lab: &Lab| {
         let [first, second] = lab.hosts() else {
             anyhow::bail!("the lab does not have two hosts")
         };
         lab.launch_all(&[])?;
-        first.wait_connections(1, "established fastdp")?;
+        first.wait_connections(1, "established unencrypted fastdp")?;
         let one = first.endpoint("c")?;
         let two = second.endpoint("c")?;
         let _traffic = keep_busy(&one, &two)?;
@@ -405,12 +405,12 @@ fn doctor_finds_containers_that_are_cut_off() {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root, Compose 2"]
 fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
     Plan::mesh(1).test("doctor-docker", |lab: &Lab| {
-        need("docker-compose")?;
         let host = lab.host(1)?;
         let world = World::start(host)?;
+        world.engine.install_compose()?;
         world.launch(&[])?;
         let create = |driver: &str, subnet: &str| {
             let driver = format!("--driver={driver}");
@@ -434,7 +434,7 @@ fn users_of_docker_learn_what_is_not_attached_or_not_isolated() {
         let services = "services: {web: {image: box, command: sleep 1000, stop_signal: SIGKILL}}\n";
         let up = |text: &str| {
             std::fs::write(project.join("docker-compose.yml"), text)?;
-            let script = r#"cd "$0" && eval "$("$1" env)" && docker-compose up -d"#;
+            let script = r#"cd "$0" && eval "$("$1" env)" && docker compose up -d"#;
             let [directory, weave] = [&project, host.binary()].map(|path| path.display().to_string());
             let output = host.exec(&["sh", "-c", script, &directory, &weave])?;
             ensure!(output.success(), "{output}");

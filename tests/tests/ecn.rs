@@ -181,7 +181,7 @@ fn check_pair(lab: &Lab, state: &str) -> Result<()> {
 fn marks_pass_with_stack_bypass() {
     for underlay in [Underlay::Ipv4, Underlay::Ipv6] {
         Plan::mesh(2)
-            .without_keys()
+            .trusted()
             .dual_stack()
             .underlay(underlay)
             .test("ecn-bypass", |lab| check_pair(lab, "fastdp"));
@@ -191,17 +191,14 @@ fn marks_pass_with_stack_bypass() {
 #[test]
 #[ignore = "needs root"]
 fn marks_pass_sleeve() {
-    let cases = sleeve::cases("ecn-sleeve").into_iter();
-    for ((name, options, _), underlay) in cases.zip([Underlay::Ipv6, Underlay::Ipv4]) {
-        let plan = Plan::mesh(2)
-            .without_keys()
-            .dual_stack()
-            .underlay(underlay)
-            .options(options);
-        plan.test(&name, |lab| check_pair(lab, "sleeve"));
+    let cases = sleeve::cases("ecn-sleeve", Plan::mesh(2).dual_stack()).into_iter();
+    for ((name, plan, _), underlay) in cases.zip([Underlay::Ipv6, Underlay::Ipv4]) {
+        plan.underlay(underlay)
+            .test(&name, |lab| check_pair(lab, "sleeve"));
     }
 }
 
+/// Only the relays of an open cluster see the frames that they pass on.
 #[test]
 #[ignore = "needs root"]
 fn marks_pass_a_relay() {
@@ -229,10 +226,7 @@ fn marks_pass_between_the_overlays() {
 #[test]
 #[ignore = "needs root, ESP"]
 fn marks_pass_esp() {
-    let plan = Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .options(Options::new().password(sleeve::PASSWORD));
+    let plan = Plan::mesh(2).dual_stack();
     plan.test("ecn-esp", |lab| check_marks(lab, &["encrypted fastdp"]).map(drop));
 }
 
@@ -240,7 +234,7 @@ fn marks_pass_esp() {
 #[ignore = "needs root, Open vSwitch"]
 fn marks_pass_open_vswitch() {
     let plan = Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .options(Options::new().arg("--datapath=ovs"));
     plan.test("ecn-ovs", |lab| check_marks(lab, &["fastdp"]).map(drop));
@@ -252,7 +246,7 @@ fn the_dscp_is_copied_on_request() {
     let copying = Options::new().arg("--copy-dscp");
     for (options, state) in [(copying.clone(), "fastdp"), (copying.no_fastdp(), "sleeve")] {
         Plan::mesh(2)
-            .without_keys()
+            .trusted()
             .dual_stack()
             .options(options)
             .test("dscp", |lab| {

@@ -487,7 +487,7 @@ fn removal_leaves_nothing(site: &Site<'_>, subject: &Subject) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn every_way_of_attaching_passes_the_same_cases() {
-    Plan::mesh(1).test("methods", |lab: &Lab| {
+    Plan::members(1).test("methods", |lab: &Lab| {
         let host = lab.host(1)?;
         let world = World::start(host)?;
         world.engine.launch(&["--resolv-conf=/dev/null"])?;
@@ -498,7 +498,7 @@ fn every_way_of_attaching_passes_the_same_cases() {
         let shop = json!({"matchLabels": {"kubernetes.io/metadata.name": "shop"}});
         let peer = json!({"podSelector": {"matchLabels": {"app": "web"}}, "namespaceSelector": shop});
         apply(
-            host,
+            lab.admin()?,
             &[network_policy("db", "db", json!({"ingress": [{"from": [peer]}]}))],
         )?;
         host.attached("stranger")?.0.no_ping(db)?;

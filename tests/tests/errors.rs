@@ -28,7 +28,7 @@ fn check_refused(host: &Host, output: Output, parts: &[&str]) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_second_launch_is_refused() {
-    Plan::mesh(1).without_keys().test("twice", |lab: &Lab| {
+    Plan::mesh(1).test("twice", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let message = host.weave(&["launch"])?.fails_with(3)?;
@@ -44,22 +44,20 @@ fn a_second_launch_is_refused() {
 #[test]
 #[ignore = "needs root"]
 fn launch_fails_if_a_port_is_in_use() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("port", |lab: &Lab| {
-            let host = lab.host(1)?;
-            // These are the ports for peers and for the HTTP API. `::1` is a peer name in short form, not an IPv6 address.
-            for (bind, port) in [("0.0.0.0:6783", "6783"), ("127.0.0.1:6784", "6784")] {
-                let taken = netns::inside(host.netns(), || Ok(TcpListener::bind(bind)?))?;
-                check_refused(host, host.weave(&["launch", "--name", "::1"])?, &[port])?;
-                drop(taken);
-            }
-            host.launch(&[])
-        });
+    Plan::mesh(1).dual_stack().test("port", |lab: &Lab| {
+        let host = lab.host(1)?;
+        // These are the ports for peers and for the HTTP API. `::1` is a peer name in short form, not an IPv6 address.
+        for (bind, port) in [("0.0.0.0:6783", "6783"), ("127.0.0.1:6784", "6784")] {
+            let taken = netns::inside(host.netns(), || Ok(TcpListener::bind(bind)?))?;
+            check_refused(host, host.weave(&["launch", "--name", "::1"])?, &[port])?;
+            drop(taken);
+        }
+        host.launch(&[])
+    });
 }
 
 /// Another name server uses port 53, as on many hosts. The launch fails only if `--dns-listen-address` was given.
+/// Only a cluster that was launched like one of Weave Net wants port 53.
 #[test]
 #[ignore = "needs root"]
 fn launch_succeeds_beside_another_name_server() {
@@ -344,7 +342,7 @@ fn check_unusable(host: &Host, lines: &[impl AsRef<str>]) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn values_without_a_meaning_are_refused_with_the_reason() {
-    Plan::mesh(1).without_keys().test("values", |lab: &Lab| {
+    Plan::mesh(1).test("values", |lab: &Lab| {
         weave_tests::engine::need("curl")?;
         let host = lab.host(1)?;
         let options = [

@@ -141,21 +141,15 @@ fn check_traffic(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root, ESP"]
 fn traffic_is_esp_in_all_lanes() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .options(with_password())
-        .test("esp", check_traffic);
+    Plan::mesh(2).dual_stack().test("esp", check_traffic);
 }
 
 #[test]
 #[ignore = "needs root, ESP"]
 fn traffic_is_esp_over_ipv6() {
     Plan::mesh(2)
-        .without_keys()
         .dual_stack()
         .underlay(Underlay::Ipv6)
-        .options(with_password())
         .test("esp6", check_traffic);
 }
 
@@ -181,11 +175,7 @@ fn check_low_short_id(lab: &Lab) -> Result<()> {
 #[test]
 #[ignore = "needs root, ESP"]
 fn no_gso_packet_is_dropped_on_the_way_to_a_low_short_id() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .options(with_password())
-        .test("esp-low-id", check_low_short_id);
+    Plan::mesh(2).dual_stack().test("esp-low-id", check_low_short_id);
 }
 
 /// Host 1 changes its keys by age, host 2 by packet count. The password is changed while pings run.
@@ -230,40 +220,38 @@ fn keys_and_the_password_change_without_a_lost_packet() {
 #[test]
 #[ignore = "needs root, ESP"]
 fn a_crash_and_an_upgrade_lose_no_packet_and_leave_no_state() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .options(with_password())
-        .test("esp-crash", |lab: &Lab| {
-            let tap = start_wiretap(lab)?;
-            let (first, second) = (lab.host(1)?, lab.host(2)?);
-            let (_, _, pings) = launch(lab)?;
-            let earlier = spis(first)?;
+    Plan::mesh(2).dual_stack().test("esp-crash", |lab: &Lab| {
+        let tap = start_wiretap(lab)?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let (_, _, pings) = launch(lab)?;
+        let earlier = spis(first)?;
 
-            // Crash: pings continue without a daemon, and the next daemon uses ESP again.
-            first.kill_daemon()?;
-            wait_answers(&pings, 10)?;
-            first.launch(&[&second.address().to_string()])?;
-            wait_both(first, second, ESP)?;
+        // Crash: pings continue without a daemon, and the next daemon uses ESP again.
+        first.kill_daemon()?;
+        wait_answers(&pings, 10)?;
+        first.launch(&[&second.address().to_string()])?;
+        wait_both(first, second, ESP)?;
 
-            // Upgrade: the same holds for `stop --keep-traffic` and a new launch.
-            second.weave(&["stop", "--keep-traffic"])?.ok()?;
-            wait_answers(&pings, 10)?;
-            second.launch(&[&first.address().to_string()])?;
-            wait_both(first, second, ESP)?;
+        // Upgrade: the same holds for `stop --keep-traffic` and a new launch.
+        second.weave(&["stop", "--keep-traffic"])?.ok()?;
+        wait_answers(&pings, 10)?;
+        second.launch(&[&first.address().to_string()])?;
+        wait_both(first, second, ESP)?;
 
-            // The new daemons delete the IPsec states of their predecessors.
-            for host in lab.hosts() {
-                wait_until("the deletion of the earlier daemons' states", || {
-                    wait_answers(&pings, 50)?;
-                    let now = spis(host)?;
-                    Ok((STATES..=2 * STATES).contains(&now.len())
-                        && now.iter().all(|spi| !earlier.contains(spi)))
-                })?;
-            }
-            check_no_loss(pings)?;
-            tap.check_encrypted()
-        });
+        // The new daemons delete the IPsec states of their predecessors.
+        for host in lab.hosts() {
+            wait_until("the deletion of the earlier daemons' states", || {
+                wait_answers(&pings, 50)?;
+                let now = spis(host)?;
+                Ok(
+                    (STATES..=2 * STATES).contains(&now.len())
+                        && now.iter().all(|spi| !earlier.contains(spi)),
+                )
+            })?;
+        }
+        check_no_loss(pings)?;
+        tap.check_encrypted()
+    });
 }
 
 #[test]
@@ -321,11 +309,9 @@ fn nothing_is_in_clear_from_launch_to_reset() {
 #[ignore = "needs root, ESP"]
 fn other_programs_cannot_turn_the_encryption_off() {
     // The first host trusts the second, but not the other way round.
-    let trusting = with_password().trusted_subnets("172.30.0.0/16");
+    let trusting = Options::new().trusted_subnets("172.30.0.0/16");
     Plan::mesh(2)
-        .without_keys()
         .dual_stack()
-        .options(with_password())
         .host_options(1, trusting)
         .test("esp-flush", |lab: &Lab| {
             let tap = start_wiretap(lab)?;
@@ -373,30 +359,26 @@ fn other_programs_cannot_turn_the_encryption_off() {
 #[test]
 #[ignore = "needs root, ESP"]
 fn deleted_states_are_replaced_while_an_ike_daemon_listens() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .options(with_password())
-        .test("esp-ike", |lab: &Lab| {
-            let tap = start_wiretap(lab)?;
-            let (first, second) = (lab.host(1)?, lab.host(2)?);
-            // `ip xfrm monitor` stands in for an IKE daemon. While it listens, the kernel creates a placeholder for
-            // each missing state. The long expiry time makes the placeholders outlast the test.
-            let _listener = first.spawn(&["ip", "xfrm", "monitor", "acquire"])?;
-            first.sh("echo 3600 > /proc/sys/net/core/xfrm_acq_expires")?;
-            let (one, two, pings) = launch(lab)?;
-            let _block = lab.block_sleeve(first, second)?;
+    Plan::mesh(2).dual_stack().test("esp-ike", |lab: &Lab| {
+        let tap = start_wiretap(lab)?;
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        // `ip xfrm monitor` stands in for an IKE daemon. While it listens, the kernel creates a placeholder for
+        // each missing state. The long expiry time makes the placeholders outlast the test.
+        let _listener = first.spawn(&["ip", "xfrm", "monitor", "acquire"])?;
+        first.sh("echo 3600 > /proc/sys/net/core/xfrm_acq_expires")?;
+        let (one, two, pings) = launch(lab)?;
+        let _block = lab.block_sleeve(first, second)?;
 
-            // The outgoing states are deleted. Sleeve is blocked, so pings resume only if the daemon replaces them.
-            first.sh(&format!("ip xfrm state deleteall dst {}", second.address()))?;
-            send_flows(&one, &two)?;
-            wait_answers(&pings, 10)?;
-            wait_both(first, second, ESP)?;
-            wait_until("a warning", || {
-                Ok(first.log().contains("has deleted the IPsec states"))
-            })?;
-            tap.check_encrypted()
-        });
+        // The outgoing states are deleted. Sleeve is blocked, so pings resume only if the daemon replaces them.
+        first.sh(&format!("ip xfrm state deleteall dst {}", second.address()))?;
+        send_flows(&one, &two)?;
+        wait_answers(&pings, 10)?;
+        wait_both(first, second, ESP)?;
+        wait_until("a warning", || {
+            Ok(first.log().contains("has deleted the IPsec states"))
+        })?;
+        tap.check_encrypted()
+    });
 }
 
 /// Returns a VXLAN packet with `text` for UDP port 9000 of a container. Its header has the I flag (8), and as VNI the short
@@ -416,11 +398,7 @@ fn vxlan(from: (&Host, &Endpoint), to: (&Host, &Endpoint), text: &str) -> Result
 #[test]
 #[ignore = "needs root, ESP"]
 fn unencrypted_packets_from_the_address_of_a_neighbour_are_refused() {
-    let plan = Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .underlay(Underlay::Ipv4)
-        .options(with_password());
+    let plan = Plan::mesh(2).dual_stack().underlay(Underlay::Ipv4);
     plan.test("esp-forged", |lab: &Lab| {
         let tap = start_wiretap(lab)?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -570,13 +548,12 @@ fn esp_passes_stateful_firewalls_over_ipv6() {
 #[test]
 #[ignore = "needs root, ESP"]
 fn relayed_packets_are_encrypted() {
-    let trusting = with_password().trusted_subnets("172.30.0.0/24");
+    let trusting = Options::new().trusted_subnets("172.30.0.0/24");
     for (first, state) in [
         (trusting.clone(), "unencrypted fastdp"),
-        (with_password().arg("--no-esp"), SLEEVE),
+        (Options::new().arg("--no-esp"), SLEEVE),
     ] {
         let plan = Plan::line(3)
-            .without_keys()
             .dual_stack()
             .underlay(Underlay::Ipv4)
             .options(trusting.clone());

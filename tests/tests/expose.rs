@@ -11,7 +11,7 @@ use weave_tests::process::{LIMIT, wait_for};
 
 /// Returns a plan with two hosts that have IPv4 and IPv6.
 fn dual_stack() -> Plan {
-    Plan::mesh(2).without_keys().dual_stack().underlay(Underlay::Both)
+    Plan::mesh(2).trusted().dual_stack().underlay(Underlay::Both)
 }
 
 /// Forwards connections to `from` to another address, in an nftables table as an administrator would add it.
@@ -235,86 +235,83 @@ fn docker_bridge_cannot_reach(host: &Host, target: Ipv4Addr) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn exposed_addresses_survive_restarts_but_not_a_reset() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("exposed", |lab: &Lab| {
-            let host = lab.host(1)?;
-            // This table of another program must survive the reset.
-            load(host, "table ip foreign {\n\tchain c {\n\t}\n}")?;
-            let before = ruleset(host)?;
-            host.launch(&[])?;
+    Plan::mesh(1).dual_stack().test("exposed", |lab: &Lab| {
+        let host = lab.host(1)?;
+        // This table of another program must survive the reset.
+        load(host, "table ip foreign {\n\tchain c {\n\t}\n}")?;
+        let before = ruleset(host)?;
+        host.launch(&[])?;
 
-            // Only a subnet that is exposed without `--without-masquerade` is masqueraded.
-            let first = single_address(&expose(host, &["--without-masquerade"])?)?;
-            let given = "10.99.0.1/24";
-            ensure!(expose(host, &[given])? == [Ipv4Addr::new(10, 99, 0, 1)]);
-            let rules = ruleset(host)?;
-            ensure!(
-                rules.contains("!= 10.99.0.0/24 masquerade") && !rules.contains("!= 10.32.0.0/12 masquerade"),
-                "{rules}"
-            );
-            let (container, address) = host.attached("c")?;
-            wait_ping(host, address)?;
+        // Only a subnet that is exposed without `--without-masquerade` is masqueraded.
+        let first = single_address(&expose(host, &["--without-masquerade"])?)?;
+        let given = "10.99.0.1/24";
+        ensure!(expose(host, &[given])? == [Ipv4Addr::new(10, 99, 0, 1)]);
+        let rules = ruleset(host)?;
+        ensure!(
+            rules.contains("!= 10.99.0.0/24 masquerade") && !rules.contains("!= 10.32.0.0/12 masquerade"),
+            "{rules}"
+        );
+        let (container, address) = host.attached("c")?;
+        wait_ping(host, address)?;
 
-            // A killed daemon leaves all rules and addresses in place, and its successor knows them.
-            host.kill_daemon()?;
-            wait_ping(host, address)?;
-            host.launch(&["--resume"])?;
-            ensure!(ruleset(host)? == rules, "{}", ruleset(host)?);
-            wait_ping(host, address)?;
+        // A killed daemon leaves all rules and addresses in place, and its successor knows them.
+        host.kill_daemon()?;
+        wait_ping(host, address)?;
+        host.launch(&["--resume"])?;
+        ensure!(ruleset(host)? == rules, "{}", ruleset(host)?);
+        wait_ping(host, address)?;
 
-            // A reboot is simulated by deleting the bridge and the nftables table. The exposed address is restored and not
-            // allocated to anything else.
-            host.weave(&["stop"])?.ok()?;
-            netns::ip(&["-n", host.netns(), "link", "del", "weave"])?;
-            host.exec(&["nft", "delete", "table", "ip", "weave"])?.ok()?;
-            host.launch(&["--resume"])?;
-            ensure!(ruleset(host)? == rules, "{}", ruleset(host)?);
-            let ps = host.weave(&["ps", "weave:expose"])?.ok()?;
-            ensure!(ps.contains(&format!(" {first}/12")) && ps.contains(given), "{ps}");
-            let (_, next) = host.attached("d")?;
-            ensure!(next != first && next != address, "{next} has two owners");
-            wait_ping(host, next)?;
-            ensure!(expose(host, &[])? == [first], "expose returned another address");
-            drop(container);
+        // A reboot is simulated by deleting the bridge and the nftables table. The exposed address is restored and not
+        // allocated to anything else.
+        host.weave(&["stop"])?.ok()?;
+        netns::ip(&["-n", host.netns(), "link", "del", "weave"])?;
+        host.exec(&["nft", "delete", "table", "ip", "weave"])?.ok()?;
+        host.launch(&["--resume"])?;
+        ensure!(ruleset(host)? == rules, "{}", ruleset(host)?);
+        let ps = host.weave(&["ps", "weave:expose"])?.ok()?;
+        ensure!(ps.contains(&format!(" {first}/12")) && ps.contains(given), "{ps}");
+        let (_, next) = host.attached("d")?;
+        ensure!(next != first && next != address, "{next} has two owners");
+        wait_ping(host, next)?;
+        ensure!(expose(host, &[])? == [first], "expose returned another address");
+        drop(container);
 
-            // An exposed address is restored if it was removed from the bridge while no daemon ran.
-            host.kill_daemon()?;
-            netns::ip(&["-n", host.netns(), "address", "del", given, "dev", "weave"])?;
-            host.launch(&["--resume"])?;
-            let ps = host.weave(&["ps", "weave:expose"])?.ok()?;
-            ensure!(ps.contains(&format!(" {first}/12")) && ps.contains(given), "{ps}");
+        // An exposed address is restored if it was removed from the bridge while no daemon ran.
+        host.kill_daemon()?;
+        netns::ip(&["-n", host.netns(), "address", "del", given, "dev", "weave"])?;
+        host.launch(&["--resume"])?;
+        let ps = host.weave(&["ps", "weave:expose"])?.ok()?;
+        ensure!(ps.contains(&format!(" {first}/12")) && ps.contains(given), "{ps}");
 
-            // A hidden address can be allocated again.
-            ensure!(hide(host, &[])? == [first]);
-            let other = host.container("e")?;
-            let wanted = format!("{first}/12");
-            ensure!(host.attach(&other, &[&wanted])? == [first]);
+        // A hidden address can be allocated again.
+        ensure!(hide(host, &[])? == [first]);
+        let other = host.container("e")?;
+        let wanted = format!("{first}/12");
+        ensure!(host.attach(&other, &[&wanted])? == [first]);
 
-            // Invalid arguments are refused.
-            for (args, part) in [
-                (&["expose", "nonsense"][..], "'nonsense' is not an address"),
-                (
-                    &["expose", "-h", "a.weave.local", "-h", "b.weave.local"],
-                    "--help",
-                ),
-                (&["hide", "a.weave.local"], "is not an address"),
-                (&["expose", "net:10.98.0.0/24"], "out of bounds"),
-            ] {
-                let message = host.weave(args)?.fails_with(1)?;
-                ensure!(message.contains(part), "{args:?}: {message}");
-            }
+        // Invalid arguments are refused.
+        for (args, part) in [
+            (&["expose", "nonsense"][..], "'nonsense' is not an address"),
+            (
+                &["expose", "-h", "a.weave.local", "-h", "b.weave.local"],
+                "--help",
+            ),
+            (&["hide", "a.weave.local"], "is not an address"),
+            (&["expose", "net:10.98.0.0/24"], "out of bounds"),
+        ] {
+            let message = host.weave(args)?.fails_with(1)?;
+            ensure!(message.contains(part), "{args:?}: {message}");
+        }
 
-            // `reset` removes the bridge and all of weave's firewall rules.
-            expose(host, &[])?;
-            ensure!(ruleset(host)? != before, "expose added no firewall rules");
-            host.weave(&["reset"])?.ok()?;
-            ensure!(ruleset(host)? == before, "{}", ruleset(host)?);
-            let links = netns::ip(&["-n", host.netns(), "link", "show"])?;
-            ensure!(!links.contains("weave"), "{links}");
-            Ok(())
-        });
+        // `reset` removes the bridge and all of weave's firewall rules.
+        expose(host, &[])?;
+        ensure!(ruleset(host)? != before, "expose added no firewall rules");
+        host.weave(&["reset"])?.ok()?;
+        ensure!(ruleset(host)? == before, "{}", ruleset(host)?);
+        let links = netns::ip(&["-n", host.netns(), "link", "show"])?;
+        ensure!(!links.contains("weave"), "{links}");
+        Ok(())
+    });
 }
 
 #[test]
@@ -348,33 +345,29 @@ fn expose_works_with_a_firewall_that_drops_forwarded_packets() {
 #[test]
 #[ignore = "needs root"]
 fn expose_names_a_missing_program() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("nonft", |lab: &Lab| {
-            let host = lab.host(1)?;
-            let mut command = host.command("weave-ctl")?;
-            command
-                .env("PATH", "/nowhere")
-                .args(["launch", "--name", &host.peer_name()]);
-            weave_tests::process::run(&mut command, Duration::from_secs(120))?.ok()?;
-            let message = host
-                .weave(&["expose", "net:default", "10.33.0.1/24", "-h", "host.weave.local"])?
-                .fails_with(1)?;
-            ensure!(
-                message.contains("unable to expose: the program nft is missing")
-                    && message.contains("nftables"),
-                "{message}"
-            );
-            let ps = host.weave(&["ps", "weave:expose"])?.ok()?;
-            ensure!(
-                !ps.contains('/'),
-                "an address is exposed although the command failed: {ps}"
-            );
-            let left = host.page("/ip")? + &host.weave(&["status", "dns"])?.ok()?;
-            ensure!(!left.contains("10.3"), "{left}");
-            Ok(())
-        });
+    Plan::mesh(1).dual_stack().test("nonft", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let mut command = host.command("weave-ctl")?;
+        command
+            .env("PATH", "/nowhere")
+            .args(["launch", "--name", &host.peer_name()]);
+        weave_tests::process::run(&mut command, Duration::from_secs(120))?.ok()?;
+        let message = host
+            .weave(&["expose", "net:default", "10.33.0.1/24", "-h", "host.weave.local"])?
+            .fails_with(1)?;
+        ensure!(
+            message.contains("unable to expose: the program nft is missing") && message.contains("nftables"),
+            "{message}"
+        );
+        let ps = host.weave(&["ps", "weave:expose"])?.ok()?;
+        ensure!(
+            !ps.contains('/'),
+            "an address is exposed although the command failed: {ps}"
+        );
+        let left = host.page("/ip")? + &host.weave(&["status", "dns"])?.ok()?;
+        ensure!(!left.contains("10.3"), "{left}");
+        Ok(())
+    });
 }
 
 #[test]

@@ -13,68 +13,64 @@ use weave_tests::traffic::bulk_tcp;
 
 const RED: &str = "net:10.32.1.0/24";
 const BLUE: &str = "net:10.32.2.0/24";
-const FAST: &str = "established fastdp";
-const SLEEVE: &str = "established sleeve";
+const FAST: &str = "established unencrypted fastdp";
+const SLEEVE: &str = "established unencrypted sleeve";
 const ENCRYPTED: &str = "established encrypted";
-const PASSWORD: &str = "a long and random one";
+
+/// Returns three hosts in a line, so that the second one relays.
+fn line(underlay: Underlay, options: Options) -> Plan {
+    let options = options
+        .arg("--dns-listen-address=127.0.0.1:53")
+        .arg("--resolv-conf=/dev/null");
+    Plan::line(3).dual_stack().underlay(underlay).options(options)
+}
 
 #[test]
 #[ignore = "needs root"]
 fn fast_path_over_ipv4() {
-    check("fast4", Underlay::Ipv4, Options::new(), FAST);
+    check("fast4", line(Underlay::Ipv4, Options::new()).trusted(), FAST);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn fast_path_over_ipv6() {
-    check("fast6", Underlay::Ipv6, Options::new(), FAST);
+    check("fast6", line(Underlay::Ipv6, Options::new()).trusted(), FAST);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn sleeve_over_ipv4() {
-    check("sleeve4", Underlay::Ipv4, Options::new().no_fastdp(), SLEEVE);
+    check(
+        "sleeve4",
+        line(Underlay::Ipv4, Options::new().no_fastdp()).trusted(),
+        SLEEVE,
+    );
 }
 
 #[test]
 #[ignore = "needs root"]
 fn sleeve_over_ipv6() {
-    check("sleeve6", Underlay::Ipv6, Options::new().no_fastdp(), SLEEVE);
-}
-
-#[test]
-#[ignore = "needs root"]
-fn password_over_ipv4() {
     check(
-        "password4",
-        Underlay::Ipv4,
-        Options::new().password(PASSWORD),
-        ENCRYPTED,
+        "sleeve6",
+        line(Underlay::Ipv6, Options::new().no_fastdp()).trusted(),
+        SLEEVE,
     );
 }
 
 #[test]
 #[ignore = "needs root"]
-fn password_over_ipv6() {
-    check(
-        "password6",
-        Underlay::Ipv6,
-        Options::new().password(PASSWORD),
-        ENCRYPTED,
-    );
+fn encryption_over_ipv4() {
+    check("sealed4", line(Underlay::Ipv4, Options::new()), ENCRYPTED);
 }
 
-/// Runs all checks on three hosts in a line, so that the second one relays. `state` is expected in
-/// `status connections`.
-fn check(name: &str, underlay: Underlay, options: Options, state: &str) {
-    let options = options
-        .arg("--dns-listen-address=127.0.0.1:53")
-        .arg("--resolv-conf=/dev/null");
-    let plan = Plan::line(3)
-        .without_keys()
-        .dual_stack()
-        .underlay(underlay)
-        .options(options);
+#[test]
+#[ignore = "needs root"]
+fn encryption_over_ipv6() {
+    check("sealed6", line(Underlay::Ipv6, Options::new()), ENCRYPTED);
+}
+
+/// Runs all checks in a [`line`]. `state` is expected in `status connections`.
+fn check(name: &str, plan: Plan, state: &str) {
     plan.test(name, |lab: &Lab| {
         need("dig")?;
         lab.launch_all(&[])?;

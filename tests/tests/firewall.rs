@@ -143,8 +143,11 @@ impl Containers {
     }
 
     /// Makes the host the router between the containers and a machine without weave.
-    fn route_through(&self, host: &Host, machine: &Host) -> Result<()> {
+    fn route_through(&self, lab: &Lab, host: &Host, machine: &Host) -> Result<()> {
         host.enable_forwarding()?;
+        for address in machine.both_families()? {
+            lab.grant(host, &address.to_string())?;
+        }
         for (subnet, router) in ["10.32.0.0/12", "fd77:6561:7665::/64"]
             .iter()
             .zip(host.both_families()?)
@@ -182,7 +185,7 @@ impl Containers {
 /// `status connections`.
 fn check_typical_firewall(name: &str, options: Options, connection: &str) {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .options(options)
         .test(name, |lab: &Lab| {
@@ -235,7 +238,7 @@ fn typical_firewall_with_encryption() {
 #[test]
 #[ignore = "needs root"]
 fn firewall_with_legacy_iptables() {
-    Plan::mesh(2).without_keys().dual_stack().without_firewall().test("walllegacy", |lab: &Lab| {
+    Plan::mesh(2).trusted().dual_stack().without_firewall().test("walllegacy", |lab: &Lab| {
         let host = lab.host(1)?;
         need("iptables-legacy")?;
         let site = Containers::launch(lab)?;
@@ -273,7 +276,7 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         chain others { oifname \"eth1\" accept; }
     }";
     let plan = Plan::mesh(3)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .without_firewall();
@@ -282,7 +285,7 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         host.exec(&["nft", TABLE])?.ok()?;
         let before = rules(host)?;
         let site = Containers::launch(lab)?;
-        site.route_through(host, machine)?;
+        site.route_through(lab, host, machine)?;
 
         // `doctor` suggests a command for each kind of traffic that the table drops.
         let output = host.weave(&["doctor", "--json"])?;
@@ -340,7 +343,7 @@ fn open(firewalld: &Firewalld<'_>, options: &[&str]) -> Result<()> {
 #[ignore = "needs root"]
 fn firewall_with_firewalld() {
     let plan = Plan::mesh(3)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .without_firewall();
@@ -358,7 +361,7 @@ fn firewall_with_firewalld() {
         site.check("after launch")?;
 
         // Routed traffic passes without further settings, and `doctor` finds no chain that drops it.
-        site.route_through(host, machine)?;
+        site.route_through(lab, host, machine)?;
         site.check_routed(machine, "after expose")?;
         let output = host.weave(&["doctor"])?.stdout;
         ensure!(!output.contains("firewall's chain"), "{output}");

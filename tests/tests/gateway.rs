@@ -50,7 +50,7 @@ fn check_status(host: &Host, part: &str) -> Result<()> {
 
 fn dual_stack(hosts: u8) -> Plan {
     Plan::mesh(hosts)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .without_firewall()
@@ -187,7 +187,7 @@ fn an_exported_port_opens_nothing_else() {
 #[ignore = "needs root"]
 fn a_gateway_admits_outgoing_traffic_the_host_and_published_ports() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .test("gw-cni", |lab| {
@@ -257,34 +257,31 @@ fn no_host_routes_between_subnets() {
 #[test]
 #[ignore = "needs root"]
 fn an_export_serves_only_its_interface_and_only_through_root() {
-    Plan::line(3)
-        .without_keys()
-        .underlay(Underlay::Both)
-        .test("gw-named", |lab| {
-            let [near, host, far] = lab.hosts() else {
-                unreachable!()
-            };
-            host.sh("sysctl -qw net.ipv4.ip_forward=0")?;
-            host.launch(&[])?;
-            let (_web, ip, _server) = serve(host, "web", &[])?;
-            host.sh(&format!("weave-ctl service export eth0:443 {ip}:{PORT}"))?;
-            let exported = [SocketAddr::new(host.ipv4()?.into(), 443)];
-            let towards_far =
-                host.sh("ip -4 -o address show eth1 | awk '{ sub(\"/.*\", \"\", $4); print $4 }'")?;
-            far.sh(&format!("ip route add {} via {towards_far}", host.ipv4()?))?;
-            let _control = Server::start(host.netns(), PORT, "host")?;
-            Client::reach(far.netns(), Protocol::Tcp, (host.ipv4()?, PORT).into(), "host")?;
-            reach(near.netns(), &exported, "web")?;
-            check_closed(&[(far.netns(), &exported)])?;
+    Plan::line(3).underlay(Underlay::Both).test("gw-named", |lab| {
+        let [near, host, far] = lab.hosts() else {
+            unreachable!()
+        };
+        host.sh("sysctl -qw net.ipv4.ip_forward=0")?;
+        host.weave(&["init", "--no-restart"])?.ok()?;
+        let (_web, ip, _server) = serve(host, "web", &[])?;
+        host.sh(&format!("weave-ctl service export eth0:443 {ip}:{PORT}"))?;
+        let exported = [SocketAddr::new(host.ipv4()?.into(), 443)];
+        let towards_far =
+            host.sh("ip -4 -o address show eth1 | awk '{ sub(\"/.*\", \"\", $4); print $4 }'")?;
+        far.sh(&format!("ip route add {} via {towards_far}", host.ipv4()?))?;
+        let _control = Server::start(host.netns(), PORT, "host")?;
+        Client::reach(far.netns(), Protocol::Tcp, (host.ipv4()?, PORT).into(), "host")?;
+        reach(near.netns(), &exported, "web")?;
+        check_closed(&[(far.netns(), &exported)])?;
 
-            // The rules still lead to the relay's port when the daemon is gone.
-            host.kill_daemon()?;
-            let _impostor = wait_for("the relay's port", LIMIT, || {
-                as_nobody(host, || Ok(Some(TcpListener::bind("0.0.0.0:61443")?)))
-            })?;
-            ensure!(Client::connect(near.netns(), Protocol::Tcp, exported[0]).is_err());
-            Ok(())
-        });
+        // The rules still lead to the relay's port when the daemon is gone.
+        host.kill_daemon()?;
+        let _impostor = wait_for("the relay's port", LIMIT, || {
+            as_nobody(host, || Ok(Some(TcpListener::bind("0.0.0.0:61443")?)))
+        })?;
+        ensure!(Client::connect(near.netns(), Protocol::Tcp, exported[0]).is_err());
+        Ok(())
+    });
 }
 
 #[test]
@@ -323,7 +320,7 @@ fn as_nobody<T: Send>(host: &Host, work: impl FnOnce() -> Result<T> + Send) -> R
 #[test]
 #[ignore = "needs root"]
 fn a_services_address_does_not_open_the_host_after_data_and_rules_are_lost() {
-    Plan::mesh(1).without_keys().test("lost-uses", |lab| {
+    Plan::mesh(1).test("lost-uses", |lab| {
         let host = lab.host(1)?;
         host.sh("weave-ctl init --no-restart")?;
         let (_web, address) = host.attached("web")?;

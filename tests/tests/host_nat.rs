@@ -106,51 +106,47 @@ fn received_bytes(container: &Container) -> Result<u64> {
 #[test]
 #[ignore = "needs root"]
 fn the_bridge_floods_no_unicast_to_containers_with_known_addresses() {
-    Plan::mesh(1)
-        .dual_stack()
-        .without_keys()
-        .test("no-flood", |lab: &Lab| {
-            const SENT: u64 = 100_000;
-            let host = lab.host(1)?;
-            host.launch(&[])?;
-            host.weave(&["expose"])?.ok()?;
-            let (server, sniffer, router) = (
-                App::attach(host, "server")?,
-                App::attach(host, "sniffer")?,
-                host.container("router")?,
-            );
-            host.attach(&router, &["--allow-source", "any"])?;
-            let socket = server.udp(53)?;
-            let send = |to: &str| {
-                let sender = netns::inside(host.netns(), || Ok(std::net::UdpSocket::bind("0.0.0.0:0")?))?;
-                anyhow::Ok(
-                    (0..100)
-                        .try_for_each(|_| sender.send_to(&[0; SENT as usize / 100], (to, 53)).map(drop))?,
-                )
-            };
-            // The bridge forgets at once what it has learnt.
-            host.sh("ip link set weave type bridge ageing_time 0
+    Plan::mesh(1).dual_stack().test("no-flood", |lab: &Lab| {
+        const SENT: u64 = 100_000;
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        host.weave(&["expose"])?.ok()?;
+        let (server, sniffer, router) = (
+            App::attach(host, "server")?,
+            App::attach(host, "sniffer")?,
+            host.container("router")?,
+        );
+        host.attach(&router, &["--allow-source", "any"])?;
+        let socket = server.udp(53)?;
+        let send = |to: &str| {
+            let sender = netns::inside(host.netns(), || Ok(std::net::UdpSocket::bind("0.0.0.0:0")?))?;
+            anyhow::Ok(
+                (0..100).try_for_each(|_| sender.send_to(&[0; SENT as usize / 100], (to, 53)).map(drop))?,
+            )
+        };
+        // The bridge forgets at once what it has learnt.
+        host.sh("ip link set weave type bridge ageing_time 0
                  ip neighbour add 10.47.0.1 lladdr 02:00:00:00:00:99 dev weave")?;
-            host.sh(&format!("ping -c1 -w60 {}", server.ip))?;
-            let (sniffed, routed) = (received_bytes(&sniffer.container)?, received_bytes(&router)?);
-            send(&server.ip.to_string())?;
-            socket.recv(&mut [0])?;
-            ensure!(
-                received_bytes(&router)? < routed + SENT / 2,
-                "frames for a known container were flooded"
-            );
-            send("10.47.0.1")?;
-            wait_for(
-                "the flood at a container that may have any address",
-                LIMIT,
-                || Ok((received_bytes(&router)? >= routed + SENT).then_some(())),
-            )?;
-            ensure!(
-                received_bytes(&sniffer.container)? < sniffed + SENT / 2,
-                "a container has got frames for others"
-            );
-            Ok(())
-        });
+        host.sh(&format!("ping -c1 -w60 {}", server.ip))?;
+        let (sniffed, routed) = (received_bytes(&sniffer.container)?, received_bytes(&router)?);
+        send(&server.ip.to_string())?;
+        socket.recv(&mut [0])?;
+        ensure!(
+            received_bytes(&router)? < routed + SENT / 2,
+            "frames for a known container were flooded"
+        );
+        send("10.47.0.1")?;
+        wait_for(
+            "the flood at a container that may have any address",
+            LIMIT,
+            || Ok((received_bytes(&router)? >= routed + SENT).then_some(())),
+        )?;
+        ensure!(
+            received_bytes(&sniffer.container)? < sniffed + SENT / 2,
+            "a container has got frames for others"
+        );
+        Ok(())
+    });
 }
 
 #[test]

@@ -121,11 +121,11 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn tcp_keepalives_detect_a_disconnected_host() {
-    Plan::mesh(2).without_keys().test("cut-off", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("cut-off", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         lab.launch_all(&[])?;
-        first.wait_connections(1, "established fastdp")?;
-        second.wait_connections(1, "established fastdp")?;
+        first.wait_connections(1, "established unencrypted fastdp")?;
+        second.wait_connections(1, "established unencrypted fastdp")?;
         let _cut = lab.block_all(first, second)?;
         for host in [first, second] {
             let line = wait_for("the connection to be removed", LIMIT, || {
@@ -145,7 +145,7 @@ fn tcp_keepalives_detect_a_disconnected_host() {
 #[test]
 #[ignore = "needs root"]
 fn a_peer_given_by_name_is_found_at_its_new_address() {
-    Plan::mesh(2).without_keys().test("moved", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("moved", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         second.launch(&[])?;
         let [a, b, c, _] = second.ipv4()?.octets();
@@ -154,11 +154,10 @@ fn a_peer_given_by_name_is_found_at_its_new_address() {
         let set = |address: Ipv4Addr| fs::write(&hosts, format!("{address} second.weave.test\n"));
         set(nobody)?;
         // The daemon runs in its own mount namespace, in which the test's file replaces /etc/hosts.
-        let script = "mount --bind \"$1\" /etc/hosts && shift && exec weave-ctl launch \"$@\"";
-        let (file, name, nick) = (hosts.to_string_lossy(), first.peer_name(), first.name());
-        #[rustfmt::skip]
-        first.exec(&["unshare", "--mount", "sh", "-c", script, "sh", &file,
-                     "--name", &name, "--nickname", &nick, "second.weave.test"])?.ok()?;
+        let script = r#"mount --bind "$0" /etc/hosts && exec weave-ctl "$@""#;
+        let mut unshare = first.command("unshare")?;
+        unshare.args(["--mount", "sh", "-c", script]).arg(&hosts);
+        first.launch_with(unshare, &["second.weave.test"])?;
 
         // At first the name resolves to an unused address, so the connection fails.
         let target = format!("-> {nobody}:6783");
@@ -170,7 +169,7 @@ fn a_peer_given_by_name_is_found_at_its_new_address() {
 
         // A retry resolves the name again, and the old address is forgotten.
         set(second.ipv4()?)?;
-        first.wait_connections(1, "established fastdp")?;
+        first.wait_connections(1, "established unencrypted fastdp")?;
         let page = first.weave(&["status", "connections"])?.ok()?;
         ensure!(!page.contains(&target), "the old address is still tried\n{page}");
         let targets = first.weave(&["status", "targets"])?.ok()?;

@@ -67,93 +67,90 @@ fn aggregates<'a>(flows: &'a Value, from: &str, to: &str, denied: bool) -> Vec<&
 #[test]
 #[ignore = "needs root"]
 fn ping_names_faults_of_containers() {
-    Plan::line(3)
-        .without_keys()
-        .options(closed())
-        .test("ping", |lab: &Lab| {
-            let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
-            let (_listener, _socket) = (server.listen(80)?, server.udp(53)?);
-            let _local = server.inside(|| Ok(TcpListener::bind("127.0.0.1:81")?))?;
-            let hops = [
-                "hop h1 -> h2: fast path, not encrypted, MTU",
-                "hop h2 -> h3",
-                "bytes arrive",
-                "answers on 80/tcp in",
-            ];
-            wait_text(host, "ping client server:80", &hops)?;
-            wait_text(host, "ping client server:53/udp", &["OK", "listens on 53/udp"])?;
-            wait_text(
-                host,
-                "ls",
-                &[
-                    &format!("default h1 running {}", client.ip),
-                    &format!("default h3 running {}", server.ip),
-                ],
-            )?;
-            wait_text(lab.host(1)?, "hosts", &["this host", "fastdp", "via h2"])?;
-            wait_text(
-                lab.host(1)?,
-                "status paths",
-                &["h2 * bypass", "h3 * relay via h2 working"],
-            )?;
-            wait_json(lab.host(1)?, "hosts", |found| {
-                found["hosts"][2]["version"] == weave_types::VERSION
-                    && found["hosts"][2]["round_trip_micros"].is_u64()
-            })?;
-            wait_text(host, "ping h3", &["OK h2 reaches h3 in"])?;
-            wait_text(host, "ping h1 h3", &["hop h1 -> h2", "hop h3 -> h2", "OK"])?;
-            host.weave(&["policy", "check", "default/client", "server.default:80"])?
-                .ok()?;
-            let unknown = host.weave(&["policy", "check", "nobody", "server:80", "--json"])?;
-            let printed: Value = serde_json::from_str(&unknown.stdout)?;
-            ensure!(unknown.code == 1 && printed["error"].is_string(), "{unknown}");
-            wait_cause(host, "client nobody:80", "unknown-name", "nobody")?;
-            wait_cause(host, "client server:82", "nothing-listens", "listens: 80")?;
-            wait_cause(
-                host,
-                "client server:81",
-                "nothing-listens",
-                "only on 127.0.0.1:81",
-            )?;
-            wait_cause(host, "client server:54/udp", "nothing-listens", "54/udp")?;
-            host.weave(&["ping", "client", "server:82"])?.fails_with(2)?;
+    Plan::line(3).trusted().test("ping", |lab: &Lab| {
+        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
+        let (_listener, _socket) = (server.listen(80)?, server.udp(53)?);
+        let _local = server.inside(|| Ok(TcpListener::bind("127.0.0.1:81")?))?;
+        let hops = [
+            "hop h1 -> h2: fast path, not encrypted, MTU",
+            "hop h2 -> h3",
+            "bytes arrive",
+            "answers on 80/tcp in",
+        ];
+        wait_text(host, "ping client server:80", &hops)?;
+        wait_text(host, "ping client server:53/udp", &["OK", "listens on 53/udp"])?;
+        wait_text(
+            host,
+            "ls",
+            &[
+                &format!("default h1 running {}", client.ip),
+                &format!("default h3 running {}", server.ip),
+            ],
+        )?;
+        wait_text(lab.host(1)?, "hosts", &["this host", "fastdp", "via h2"])?;
+        wait_text(
+            lab.host(1)?,
+            "status paths",
+            &["h2 * bypass", "h3 * relay via h2 working"],
+        )?;
+        wait_json(lab.host(1)?, "hosts", |found| {
+            found["hosts"][2]["version"] == weave_types::VERSION
+                && found["hosts"][2]["round_trip_micros"].is_u64()
+        })?;
+        wait_text(host, "ping h3", &["OK h2 reaches h3 in"])?;
+        wait_text(host, "ping h1 h3", &["hop h1 -> h2", "hop h3 -> h2", "OK"])?;
+        host.weave(&["policy", "check", "default/client", "server.default:80"])?
+            .ok()?;
+        let unknown = host.weave(&["policy", "check", "nobody", "server:80", "--json"])?;
+        let printed: Value = serde_json::from_str(&unknown.stdout)?;
+        ensure!(unknown.code == 1 && printed["error"].is_string(), "{unknown}");
+        wait_cause(host, "client nobody:80", "unknown-name", "nobody")?;
+        wait_cause(host, "client server:82", "nothing-listens", "listens: 80")?;
+        wait_cause(
+            host,
+            "client server:81",
+            "nothing-listens",
+            "only on 127.0.0.1:81",
+        )?;
+        wait_cause(host, "client server:54/udp", "nothing-listens", "54/udp")?;
+        host.weave(&["ping", "client", "server:82"])?.fails_with(2)?;
 
-            let apart = host.container("apart")?;
-            host.attach(&apart, &["--label=app=apart", "10.99.0.1/24"])?;
-            wait_cause(host, "apart server:80", "other-subnet", "different subnet")?;
+        let apart = host.container("apart")?;
+        host.attach(&apart, &["--label=app=apart", "10.99.0.1/24"])?;
+        wait_cause(host, "apart server:80", "other-subnet", "different subnet")?;
 
-            let forge = format!(
-                "ip address add 10.47.9.9/32 dev ethwe && ip route add {} dev ethwe src 10.47.9.9",
-                server.ip
-            );
-            stranger.container.exec(&["sh", "-c", &forge])?.ok()?;
-            wait_cause(host, "stranger server:80", "forged-source", "10.47.9.9")?;
+        let forge = format!(
+            "ip address add 10.47.9.9/32 dev ethwe && ip route add {} dev ethwe src 10.47.9.9",
+            server.ip
+        );
+        stranger.container.exec(&["sh", "-c", &forge])?.ok()?;
+        wait_cause(host, "stranger server:80", "forged-source", "10.47.9.9")?;
 
-            let ingress = json!({"ingress": [{"from": [{"podSelector": {}}], "ports": [{"port": 8080}]}]});
-            apply(host, &[network_policy("only", "server", ingress)])?;
-            wait_cause(
-                host,
-                "client server:80",
-                "ingress-denied",
-                "if the port were 8080",
-            )?;
-            apply(host, &[deny_egress("client", "server")])?;
-            wait_cause(
-                host,
-                "client server:8080",
-                "egress-denied",
-                "ClusterNetworkPolicy deny",
-            )?;
+        let ingress = json!({"ingress": [{"from": [{"podSelector": {}}], "ports": [{"port": 8080}]}]});
+        apply(lab.admin()?, &[network_policy("only", "server", ingress)])?;
+        wait_cause(
+            host,
+            "client server:80",
+            "ingress-denied",
+            "if the port were 8080",
+        )?;
+        apply(lab.admin()?, &[deny_egress("client", "server")])?;
+        wait_cause(
+            host,
+            "client server:8080",
+            "egress-denied",
+            "ClusterNetworkPolicy deny",
+        )?;
 
-            // One replica that does not listen fails the whole service.
-            let _listening = client.listen(80)?;
-            let _replica = App::attach(host, "client2")?;
-            wait_text(
-                host,
-                "ping server client:80",
-                &["nothing listens", "1 of 2 connections work"],
-            )
-        });
+        // One replica that does not listen fails the whole service.
+        let _listening = client.listen(80)?;
+        let _replica = App::attach(host, "client2")?;
+        wait_text(
+            host,
+            "ping server client:80",
+            &["nothing listens", "1 of 2 connections work"],
+        )
+    });
 }
 
 #[test]
@@ -302,8 +299,7 @@ fn check_counts(lab: &Lab, overlay: &str) -> Result<()> {
 #[ignore = "needs root"]
 fn connections_on_the_fast_path_are_counted_exactly() {
     Plan::mesh(2)
-        .without_keys()
-        .options(closed())
+        .trusted()
         .test("count", |lab: &Lab| check_counts(lab, "fastdp"));
 }
 
@@ -311,8 +307,7 @@ fn connections_on_the_fast_path_are_counted_exactly() {
 #[ignore = "needs root"]
 fn connections_on_sleeve_are_counted_exactly() {
     Plan::mesh(2)
-        .without_keys()
-        .options(closed())
+        .trusted()
         .test("count-sleeve", |lab: &Lab| check_counts(lab, "sleeve"));
 }
 
@@ -347,63 +342,60 @@ fn flows_and_probes_need_a_password_or_consent_and_root() {
 #[test]
 #[ignore = "needs root"]
 fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
-    Plan::mesh(2)
-        .without_keys()
-        .options(closed())
-        .test("suggest", |lab: &Lab| {
-            let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
-            let (used, unused) = (server.listen(5432)?, server.listen(22)?);
-            let lasting = client.connect(&used)?;
-            // A refused connection is no reason for a rule.
-            ensure!(
-                stranger
-                    .inside(|| Ok(TcpStream::connect((server.ip, 23))?))
-                    .is_err()
-            );
-            // Nor is a datagram without an answer.
-            let (asking, answering) = (client.udp(40000)?, server.udp(5300)?);
-            asking.send_to(b"?", (server.ip, 5301))?;
-            asking.send_to(b"?", (server.ip, 5300))?;
-            answering.recv(&mut [0])?;
-            answering.send_to(b"!", (client.ip, 40000))?;
-            asking.recv(&mut [0])?;
-            // Nor is a test, although the server's host can't tell it from other connections.
-            host.weave(&["expose"])?.ok()?;
-            host.weave(&["ping", &format!("{}:22", server.ip)])?.ok()?;
-            wait_text(
-                host,
-                "flows",
-                &[
-                    "5432/tcp allowed",
-                    "23/tcp no reply",
-                    "5301/udp",
-                    "22/tcp allowed",
-                ],
-            )?;
-            let text = wait_for("a suggestion for which all hosts have answered", LIMIT, || {
-                let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
-                Ok((!text.contains("may be missing")).then_some(text))
-            })?;
-            ensure!(
-                text.matches("kind: NetworkPolicy").count() == 3
-                    && text.contains("port: 5432")
-                    && text.contains("port: 5300")
-                    && !text.contains("port: 5301")
-                    && !text.contains("port: 23")
-                    && !text.contains("ipBlock"),
-                "{text}"
-            );
-            run_with_file(host, &["apply", "--audit"], &text)?.ok()?;
-            stranger.connect(&used)?;
-            wait_text(host, "flows stranger", &["5432/tcp audit", "seen-"])?;
-            run_with_file(host, &["apply"], &text)?.ok()?;
-            exchange(&lasting)?;
-            // A new replica is allowed by its labels.
-            App::attach(lab.host(2)?, "client2")?.connect(&used)?;
-            stranger.cannot_connect(&used)?;
-            client.cannot_connect(&unused)?;
-            server.cannot_connect(&client.listen(5432)?)
-        });
+    Plan::mesh(2).trusted().test("suggest", |lab: &Lab| {
+        let ([client, stranger, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+        let (used, unused) = (server.listen(5432)?, server.listen(22)?);
+        let lasting = client.connect(&used)?;
+        // A refused connection is no reason for a rule.
+        ensure!(
+            stranger
+                .inside(|| Ok(TcpStream::connect((server.ip, 23))?))
+                .is_err()
+        );
+        // Nor is a datagram without an answer.
+        let (asking, answering) = (client.udp(40000)?, server.udp(5300)?);
+        asking.send_to(b"?", (server.ip, 5301))?;
+        asking.send_to(b"?", (server.ip, 5300))?;
+        answering.recv(&mut [0])?;
+        answering.send_to(b"!", (client.ip, 40000))?;
+        asking.recv(&mut [0])?;
+        // Nor is a test, although the server's host can't tell it from other connections.
+        host.weave(&["expose"])?.ok()?;
+        host.weave(&["ping", &format!("{}:22", server.ip)])?.ok()?;
+        wait_text(
+            host,
+            "flows",
+            &[
+                "5432/tcp allowed",
+                "23/tcp no reply",
+                "5301/udp",
+                "22/tcp allowed",
+            ],
+        )?;
+        let text = wait_for("a suggestion for which all hosts have answered", LIMIT, || {
+            let text = host.weave(&["policy", "suggest", "default"])?.ok()?;
+            Ok((!text.contains("may be missing")).then_some(text))
+        })?;
+        ensure!(
+            text.matches("kind: NetworkPolicy").count() == 3
+                && text.contains("port: 5432")
+                && text.contains("port: 5300")
+                && !text.contains("port: 5301")
+                && !text.contains("port: 23")
+                && !text.contains("ipBlock"),
+            "{text}"
+        );
+        run_with_file(host, &["apply", "--audit"], &text)?.ok()?;
+        stranger.connect(&used)?;
+        wait_text(host, "flows stranger", &["5432/tcp audit", "seen-"])?;
+        run_with_file(host, &["apply"], &text)?.ok()?;
+        exchange(&lasting)?;
+        // A new replica is allowed by its labels.
+        App::attach(lab.host(2)?, "client2")?.connect(&used)?;
+        stranger.cannot_connect(&used)?;
+        client.cannot_connect(&unused)?;
+        server.cannot_connect(&client.listen(5432)?)
+    });
 }
 
 /// Opens a page in Chromium, and returns its document after the scripts have run.
@@ -420,10 +412,9 @@ fn render(host: &Host, page: &str) -> Result<String> {
 #[ignore = "needs root"]
 fn a_browser_shows_the_map_and_takes_names_for_text() {
     const HOSTILE: &str = "</script><img src=x>";
-    let hostile = closed().arg(&format!("--nickname={HOSTILE}"));
+    let hostile = Options::new().arg(&format!("--nickname={HOSTILE}"));
     Plan::mesh(2)
-        .without_keys()
-        .options(closed())
+        .trusted()
         .host_options(2, hostile)
         .test("map", |lab: &Lab| {
             need("chromium")?;

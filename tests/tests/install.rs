@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use anyhow::{Result, ensure};
 use weave_tests::engine::need;
-use weave_tests::lab::{Host, Lab, Plan, netns};
+use weave_tests::lab::{Host, Lab, Plan, UNDERLAY_SUBNETS, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::release::Release;
 use weave_tests::systemd::Systemd;
@@ -27,98 +27,102 @@ fn daemon(host: &Systemd<'_>) -> Result<String> {
     Ok(pid)
 }
 
+/// Creates a cluster whose hosts use the fast path, and returns a token.
+fn init_and_invite(admin: &Host) -> Result<String> {
+    let trusted = format!("--trusted-subnets={UNDERLAY_SUBNETS}");
+    admin
+        .weave(&["init", "--no-restart", "--name", &admin.peer_name(), &trusted])?
+        .ok()?;
+    Ok(admin.weave(&["invite", "--token-only"])?.ok()?.trim().to_owned())
+}
+
 #[test]
 #[ignore = "needs root, dpkg"]
 fn the_package_is_installed_upgraded_without_loss_downgraded_and_purged() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .test("deb", |lab: &Lab| {
-            let (host, other) = (Systemd::boot_without_weave(lab.host(1)?)?, lab.host(2)?);
-            for revision in [1, 2] {
-                let release = Release::make(other, "deb", revision)?;
-                fs::copy(
-                    release.file(".deb")?,
-                    host.file(&format!("/var/lib/{revision}.deb"))?,
-                )?;
-            }
-            let before = host.sh(INVENTORY)?;
+    Plan::mesh(2).test("deb", |lab: &Lab| {
+        let (host, other) = (Systemd::boot_without_weave(lab.host(1)?)?, lab.host(2)?);
+        for revision in [1, 2] {
+            let release = Release::make(other, "deb", revision)?;
+            fs::copy(
+                release.file(".deb")?,
+                host.file(&format!("/var/lib/{revision}.deb"))?,
+            )?;
+        }
+        let before = host.sh(INVENTORY)?;
 
-            // Installing opens no port, now or at the next boot.
-            host.sh("dpkg -i /var/lib/1.deb")?;
-            let listening = host.sh("ss -Hltun")?;
-            ensure!(listening.is_empty(), "{listening}");
-            for unit in ["weave.service", "weave-plugin.socket"] {
-                ensure!(host.property(unit, "UnitFileState")? == "disabled", "{unit}");
-            }
+        // Installing opens no port, now or at the next boot.
+        host.sh("dpkg -i /var/lib/1.deb")?;
+        let listening = host.sh("ss -Hltun")?;
+        ensure!(listening.is_empty(), "{listening}");
+        for unit in ["weave.service", "weave-plugin.socket"] {
+            ensure!(host.property(unit, "UnitFileState")? == "disabled", "{unit}");
+        }
 
-            other.launch(&["--ipv6=false"])?;
-            host.sh(&format!(
-                "weave launch --nickname=packaged {}; weave cni install; weave expose",
-                other.address()
-            ))?;
-            host.sh("ip netns add near; weave attach netns:near")?;
-            let (_far, far_address) = other.attached("far")?;
-            other.wait_connections(1, "established fastdp")?;
-            let ping =
-                |options: &str| format!("nsenter --net=/run/netns/near ping -n {options} {far_address}");
-            wait_for("a first answer", LIMIT, || host.sh(&ping("-c 1 -W 1")).map(Some))?;
+        let token = init_and_invite(other)?;
+        host.sh(&format!(
+            "weave join --nickname=packaged {token}; weave cni install; weave expose"
+        ))?;
+        host.sh("ip netns add near; weave attach netns:near")?;
+        let (_far, far_address) = other.attached("far")?;
+        other.wait_connections(1, "established unencrypted fastdp")?;
+        let ping = |options: &str| format!("nsenter --net=/run/netns/near ping -n {options} {far_address}");
+        wait_for("a first answer", LIMIT, || host.sh(&ping("-c 1 -W 1")).map(Some))?;
 
-            host.sh("systemctl disable weave")?;
+        host.sh("systemctl disable weave")?;
 
-            // Each package restarts the daemon with its own program, while every ping is answered.
-            host.sh(&format!(
-                "systemd-run --unit=ping -p StandardOutput=file:/tmp/pings -p DefaultDependencies=no {}",
-                ping("-i 0.02")
-            ))?;
-            let answers = || host.sh("cat /tmp/pings");
-            for revision in [2, 1] {
-                let (old, count) = (daemon(&host)?, answers()?.lines().count());
-                host.sh(&format!("dpkg -i /var/lib/{revision}.deb"))?;
-                ensure!(
-                    daemon(&host)? != old,
-                    "the daemon of revision {revision} was not started"
-                );
-                wait_for("the standby process to be upgraded", LIMIT, || {
-                    let pid = host.property("weave-standby", "MainPID")?;
-                    host.sh(&format!("test /proc/{pid}/exe -ef /usr/bin/weave-ctl"))
-                        .map(Some)
-                })?;
-                // A restart that follows at once must not meet the peer on sleeve.
-                host.sh("weave restart")?;
-                other.wait_connections(1, "established fastdp")?;
-                wait_for("further answers", LIMIT, || {
-                    Ok((answers()?.lines().count() > count + 100).then_some(()))
-                })?;
-            }
-            let log = answers()?;
-            let mut numbers: Vec<usize> = log
-                .lines()
-                .filter_map(|line| line.split("icmp_seq=").nth(1)?.split(" ttl").next()?.parse().ok())
-                .collect();
-            numbers.sort_unstable();
+        // Each package restarts the daemon with its own program, while every ping is answered.
+        host.sh(&format!(
+            "systemd-run --unit=ping -p StandardOutput=file:/tmp/pings -p DefaultDependencies=no {}",
+            ping("-i 0.02")
+        ))?;
+        let answers = || host.sh("cat /tmp/pings");
+        for revision in [2, 1] {
+            let (old, count) = (daemon(&host)?, answers()?.lines().count());
+            host.sh(&format!("dpkg -i /var/lib/{revision}.deb"))?;
             ensure!(
-                numbers.len() > 200 && numbers.iter().copied().eq(1..=numbers.len()),
-                "pings were lost:\n{log}"
+                daemon(&host)? != old,
+                "the daemon of revision {revision} was not started"
             );
-            host.sh("weave options | grep '^nickname  *packaged'; weave options check; getent group weave")?;
-            ensure!(host.property("weave", "UnitFileState")? == "disabled");
-            host.sh("systemctl stop ping")?;
-
-            // A restart that fails is repeated, and the service keeps its options.
-            let taken = netns::inside(lab.host(1)?.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
-            host.sh("sed -i '/^#status-addr/{s/#//;s/6782/7782/}' /etc/weave/config.toml; ! weave restart")?;
-            drop(taken);
-            wait_for("the daemon", LIMIT, || {
-                host.sh("weave status | grep '(packaged)'").map(Some)
+            wait_for("the standby process to be upgraded", LIMIT, || {
+                let pid = host.property("weave-standby", "MainPID")?;
+                host.sh(&format!("test /proc/{pid}/exe -ef /usr/bin/weave-ctl"))
+                    .map(Some)
             })?;
+            // A restart that follows at once must not meet the peer on sleeve.
+            host.sh("weave restart")?;
+            other.wait_connections(1, "established unencrypted fastdp")?;
+            wait_for("further answers", LIMIT, || {
+                Ok((answers()?.lines().count() > count + 100).then_some(()))
+            })?;
+        }
+        let log = answers()?;
+        let mut numbers: Vec<usize> = log
+            .lines()
+            .filter_map(|line| line.split("icmp_seq=").nth(1)?.split(" ttl").next()?.parse().ok())
+            .collect();
+        numbers.sort_unstable();
+        ensure!(
+            numbers.len() > 200 && numbers.iter().copied().eq(1..=numbers.len()),
+            "pings were lost:\n{log}"
+        );
+        host.sh("weave options | grep '^nickname  *packaged'; weave options check; getent group weave")?;
+        ensure!(host.property("weave", "UnitFileState")? == "disabled");
+        host.sh("systemctl stop ping")?;
 
-            // A removal keeps the data, and a purge leaves nothing. apt purges in these two steps.
-            host.sh("dpkg --remove weave; test -e /var/lib/weave/weave.redb; dpkg --purge weave")?;
-            let after = host.sh(INVENTORY)?;
-            ensure!(after == before, "before:\n{before}\nafter:\n{after}");
-            Ok(())
-        });
+        // A restart that fails is repeated, and the service keeps its options.
+        let taken = netns::inside(lab.host(1)?.netns(), || Ok(TcpListener::bind("127.0.0.1:7782")?))?;
+        host.sh("sed -i '/^#status-addr/{s/#//;s/6782/7782/}' /etc/weave/config.toml; ! weave restart")?;
+        drop(taken);
+        wait_for("the daemon", LIMIT, || {
+            host.sh("weave status | grep '(packaged)'").map(Some)
+        })?;
+
+        // A removal keeps the data, and a purge leaves nothing. apt purges in these two steps.
+        host.sh("dpkg --remove weave; test -e /var/lib/weave/weave.redb; dpkg --purge weave")?;
+        let after = host.sh(INVENTORY)?;
+        ensure!(after == before, "before:\n{before}\nafter:\n{after}");
+        Ok(())
+    });
 }
 
 #[test]
@@ -246,35 +250,31 @@ fn copy_program(host: &Host) -> Result<String> {
 #[test]
 #[ignore = "needs root"]
 fn a_replaced_program_is_used_after_a_restart_and_after_a_crash() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .test("replaced", |lab: &Lab| {
-            let (host, other) = (lab.host(1)?, lab.host(2)?);
-            let program = copy_program(host)?;
-            let replace = format!("cp {program} {program}.new; mv {program}.new {program}");
-            other.launch(&["--ipv6=false"])?;
-            host.sh(&format!("{program} launch {}", other.address()))?;
-            let ((near, _), (far, address)) = (host.attached("near")?, other.attached("far")?);
-            other.wait_connections(1, "established fastdp")?;
-            near.wait_ping(address)?;
-            let is_current = || {
-                let pid = host.reported_pid()?;
-                let running = fs::read_link(format!("/proc/{pid}/exe"))?;
-                ensure!(running.as_os_str() == program.as_str(), "{}", running.display());
-                Ok(Some(()))
-            };
+    Plan::mesh(2).test("replaced", |lab: &Lab| {
+        let (host, other) = (lab.host(1)?, lab.host(2)?);
+        let program = copy_program(host)?;
+        let replace = format!("cp {program} {program}.new; mv {program}.new {program}");
+        host.sh(&format!("{program} join {}", init_and_invite(other)?))?;
+        let ((near, _), (far, address)) = (host.attached("near")?, other.attached("far")?);
+        other.wait_connections(1, "established unencrypted fastdp")?;
+        near.wait_ping(address)?;
+        let is_current = || {
+            let pid = host.reported_pid()?;
+            let running = fs::read_link(format!("/proc/{pid}/exe"))?;
+            ensure!(running.as_os_str() == program.as_str(), "{}", running.display());
+            Ok(Some(()))
+        };
 
-            let stream = Stream::start(near.netns(), far.netns(), address)?;
-            stream.wait_more(50)?;
-            let restarted = host.sh(&format!("{replace}; {program} restart"))?;
-            ensure!(restarted.is_empty(), "{restarted}");
-            is_current()?;
-            stream.wait_more(50)?;
-            stream.finish()?;
-            other.wait_connections(1, "established fastdp")?;
+        let stream = Stream::start(near.netns(), far.netns(), address)?;
+        stream.wait_more(50)?;
+        let restarted = host.sh(&format!("{replace}; {program} restart"))?;
+        ensure!(restarted.is_empty(), "{restarted}");
+        is_current()?;
+        stream.wait_more(50)?;
+        stream.finish()?;
+        other.wait_connections(1, "established unencrypted fastdp")?;
 
-            host.sh(&format!("{replace}; kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)"))?;
-            wait_for("the supervisor to start the new program", LIMIT, is_current)
-        });
+        host.sh(&format!("{replace}; kill -KILL $(cat $WEAVE_RUN_DIR/weave.lock)"))?;
+        wait_for("the supervisor to start the new program", LIMIT, is_current)
+    });
 }

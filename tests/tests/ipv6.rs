@@ -15,7 +15,7 @@ const DNS: &str = "--dns-listen-address=127.0.0.1:53";
 
 fn plan() -> Plan {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .options(Options::new().arg(DNS))
 }
@@ -104,7 +104,6 @@ fn containers_have_both_families() {
 #[ignore = "needs root"]
 fn ipv6_is_off_until_it_is_asked_for_and_then_stays() {
     Plan::mesh(1)
-        .without_keys()
         .options(Options::new().arg(DNS))
         .test("sixoptin", |lab: &Lab| {
             let host = lab.host(1)?;
@@ -167,40 +166,34 @@ fn a_name_has_an_aaaa_record_only_while_its_container_has_the_address() {
 #[test]
 #[ignore = "needs root"]
 fn a_prefix_that_overlaps_a_route_is_reported() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("sixroute", |lab: &Lab| {
-            let host = lab.host(1)?;
-            host.exec(&["ip", "route", "add", "fd77::/16", "dev", "eth0"])?
-                .ok()?;
-            let launched = host.weave(&["launch", "--no-restart", "--ipv6"])?;
-            ensure!(launched.success(), "{launched}");
-            for text in [launched.stderr, host.weave(&["doctor"])?.stdout] {
-                ensure!(
-                    text.contains("fd77::/16") && text.contains("--ipalloc-range6"),
-                    "{text}"
-                );
-            }
-            Ok(())
-        });
+    Plan::mesh(1).dual_stack().test("sixroute", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.exec(&["ip", "route", "add", "fd77::/16", "dev", "eth0"])?
+            .ok()?;
+        let launched = host.weave(&["launch", "--no-restart", "--ipv6"])?;
+        ensure!(launched.success(), "{launched}");
+        for text in [launched.stderr, host.weave(&["doctor"])?.stdout] {
+            ensure!(
+                text.contains("fd77::/16") && text.contains("--ipalloc-range6"),
+                "{text}"
+            );
+        }
+        Ok(())
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn containers_get_ipv6_when_the_mtu_allows_it() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("sixmtu", |lab: &Lab| {
-            let host = lab.host(1)?;
-            host.launch(&["--mtu=1200"])?;
-            // IPv6 needs an MTU of at least 1280, so these containers get their IPv6 addresses only after the restart.
-            let ((a, _), (_, b4)) = (host.attached("a")?, host.attached("b")?);
-            weave(host, "stop")?;
-            host.launch(&["--mtu=1400"])?;
-            a.wait_ping(implied_ipv6(b4))
-        });
+    Plan::mesh(1).dual_stack().test("sixmtu", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&["--mtu=1200"])?;
+        // IPv6 needs an MTU of at least 1280, so these containers get their IPv6 addresses only after the restart.
+        let ((a, _), (_, b4)) = (host.attached("a")?, host.attached("b")?);
+        weave(host, "stop")?;
+        host.launch(&["--mtu=1400"])?;
+        a.wait_ping(implied_ipv6(b4))
+    });
 }
 
 #[test]
@@ -259,6 +252,7 @@ fn containers_can_have_explicit_ipv6_addresses() {
     plan().test("sixhand", |lab: &Lab| {
         need("dig")?;
         lab.launch_all(&["--resolv-conf=/dev/null"])?;
+        lab.grant_all("fd00:1::/64")?;
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         let (a, b) = (one.container("a")?, two.container("b")?);
 
@@ -303,104 +297,95 @@ fn containers_can_have_explicit_ipv6_addresses() {
 #[test]
 #[ignore = "needs root"]
 fn a_new_ipv6_prefix_applies_to_attached_containers() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("sixprefix", |lab: &Lab| {
-            let host = lab.host(1)?;
-            host.launch(&["--ipalloc-range6=none"])?;
-            let (a, address) = host.attached("a")?;
-            ensure!(listed(host, &a)? == [format!("{address}/12")]);
+    Plan::mesh(1).dual_stack().test("sixprefix", |lab: &Lab| {
+        let host = lab.host(1)?;
+        host.launch(&["--ipalloc-range6=none"])?;
+        let (a, address) = host.attached("a")?;
+        ensure!(listed(host, &a)? == [format!("{address}/12")]);
 
-            // Each launch with another prefix replaces the container's IPv6 address; `none` removes it.
-            for (prefix, expected) in [
-                (
-                    "--ipalloc-range6=fd00:7::/64",
-                    format!(" fd00:7::{}/64", address.octets()[3]),
-                ),
-                (
-                    "--ipalloc-range6=fd00:8::/80",
-                    format!(" fd00:8::{}/80", address.octets()[3]),
-                ),
-                ("--ipalloc-range6=none", String::new()),
-            ] {
-                weave(host, "stop")?;
-                host.launch(&[prefix])?;
-                let expected = format!("{address}/12{expected}");
-                wait_for(&expected, LIMIT, || {
-                    let found = listed(host, &a)?.join(" ");
-                    ensure!(found == expected, "{found}");
-                    Ok(Some(()))
-                })?;
-            }
-            Ok(())
-        });
+        // Each launch with another prefix replaces the container's IPv6 address; `none` removes it.
+        for (prefix, expected) in [
+            (
+                "--ipalloc-range6=fd00:7::/64",
+                format!(" fd00:7::{}/64", address.octets()[3]),
+            ),
+            (
+                "--ipalloc-range6=fd00:8::/80",
+                format!(" fd00:8::{}/80", address.octets()[3]),
+            ),
+            ("--ipalloc-range6=none", String::new()),
+        ] {
+            weave(host, "stop")?;
+            host.launch(&[prefix])?;
+            let expected = format!("{address}/12{expected}");
+            wait_for(&expected, LIMIT, || {
+                let found = listed(host, &a)?.join(" ");
+                ensure!(found == expected, "{found}");
+                Ok(Some(()))
+            })?;
+        }
+        Ok(())
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn docker_containers_have_both_families() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("sixdocker", |lab: &Lab| {
-            let world = World::start(lab.host(1)?)?;
-            world.launch(&["--rewrite-inspect"])?;
+    Plan::mesh(1).dual_stack().test("sixdocker", |lab: &Lab| {
+        let world = World::start(lab.host(1)?)?;
+        world.launch(&["--rewrite-inspect"])?;
 
-            // A container that is started through the proxy gets a derived IPv6 address.
-            let shown = world.run(&[], &["ip", "-6", "-o", "address", "show", "dev", "ethwe"])?;
-            ensure!(shown.contains("fd77:6561:7665::"), "{shown}");
+        // A container that is started through the proxy gets a derived IPv6 address.
+        let shown = world.run(&[], &["ip", "-6", "-o", "address", "show", "dev", "ethwe"])?;
+        ensure!(shown.contains("fd77:6561:7665::"), "{shown}");
 
-            // `WEAVE_CIDR` may mix both families. IPv6 addresses appear in `ps`, `docker inspect` and /etc/hosts.
-            world.run_detached("c1", &["--env=WEAVE_CIDR=10.2.1.3/24 fd00:1::3/64 net:default"])?;
-            let line = world.engine.weave(&["ps", "c1"])?.ok()?;
-            ensure!(
-                line.contains(" fd00:1::3/64") && line.contains(" fd77:6561:7665::"),
-                "{line}"
-            );
-            let output = world.inspect("c1", "{{.NetworkSettings.GlobalIPv6Address}}")?;
-            ensure!(line.contains(&format!(" {output}/64")), "{output}: {line}");
-            let hosts = world
-                .docker(&["exec", "c1", "busybox", "cat", "/etc/hosts"])?
-                .ok()?;
-            ensure!(hosts.contains("fd00:1::3"), "{hosts}");
+        // `WEAVE_CIDR` may mix both families. IPv6 addresses appear in `ps`, `docker inspect` and /etc/hosts.
+        world.run_detached("c1", &["--env=WEAVE_CIDR=10.2.1.3/24 fd00:1::3/64 net:default"])?;
+        let line = world.engine.weave(&["ps", "c1"])?.ok()?;
+        ensure!(
+            line.contains(" fd00:1::3/64") && line.contains(" fd77:6561:7665::"),
+            "{line}"
+        );
+        let output = world.inspect("c1", "{{.NetworkSettings.GlobalIPv6Address}}")?;
+        ensure!(line.contains(&format!(" {output}/64")), "{output}: {line}");
+        let hosts = world
+            .docker(&["exec", "c1", "busybox", "cat", "/etc/hosts"])?
+            .ok()?;
+        ensure!(hosts.contains("fd00:1::3"), "{hosts}");
 
-            // The explicit address survives a restart of the container.
-            world.docker(&["restart", "--time", "0", "c1"])?.ok()?;
-            let again = world.engine.weave(&["ps", "c1"])?.ok()?;
-            ensure!(again.contains(" fd00:1::3/64"), "{again}");
-            Ok(())
-        });
+        // The explicit address survives a restart of the container.
+        world.docker(&["restart", "--time", "0", "c1"])?.ok()?;
+        let again = world.engine.weave(&["ps", "c1"])?.ok()?;
+        ensure!(again.contains(" fd00:1::3/64"), "{again}");
+        Ok(())
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn docker_containers_lose_their_aaaa_records_with_their_addresses() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("sixoff", |lab: &Lab| {
-            let (host, world) = (lab.host(1)?, World::start(lab.host(1)?)?);
-            world.launch(&[])?;
-            world.run_detached("proxied", &[])?;
-            world
-                .engine
-                .run_with("box", &["--net=weave", "--name=networked"])?;
-            let names = || {
-                let page = weave(host, "status dns")?;
-                ensure!(page.contains("proxied") && page.contains("networked"), "{page}");
-                Ok(Some(page))
-            };
-            wait_for("both names", LIMIT, names)?;
-            world.engine.weave(&["options", "set", "--ipv6=false"])?.ok()?;
-            // Containers that ran before are set up first, so their names are complete when a new one has its own.
-            world.engine.run_with("box", &["--net=weave", "--name=later"])?;
-            let page = wait_for("all names", LIMIT, || {
-                Ok(names()?.filter(|page| page.contains("later")))
-            })?;
-            ensure!(!page.contains("fd77"), "{page}");
-            Ok(())
-        });
+    Plan::mesh(1).dual_stack().test("sixoff", |lab: &Lab| {
+        let (host, world) = (lab.host(1)?, World::start(lab.host(1)?)?);
+        world.launch(&[])?;
+        world.run_detached("proxied", &[])?;
+        world
+            .engine
+            .run_with("box", &["--net=weave", "--name=networked"])?;
+        let names = || {
+            let page = weave(host, "status dns")?;
+            ensure!(page.contains("proxied") && page.contains("networked"), "{page}");
+            Ok(Some(page))
+        };
+        wait_for("both names", LIMIT, names)?;
+        world.engine.weave(&["options", "set", "--ipv6=false"])?.ok()?;
+        // Containers that ran before are set up first, so their names are complete when a new one has its own.
+        world.engine.run_with("box", &["--net=weave", "--name=later"])?;
+        let page = wait_for("all names", LIMIT, || {
+            Ok(names()?.filter(|page| page.contains("later")))
+        })?;
+        ensure!(!page.contains("fd77"), "{page}");
+        Ok(())
+    });
 }
 
 #[test]
@@ -425,6 +410,7 @@ fn docker_networks_have_both_families() {
         one.wait_ping("first", address(&two, "second", "weave")?)?;
 
         // A network with IPv6 addresses of its own, on both hosts.
+        lab.grant_all("fd00:2::/64")?;
         for engine in [&one, &two] {
             let create = "network create --driver weavemesh --ipam-driver weavemesh --subnet 10.32.0.0/12 \
                  --ipv6 --subnet fd00:2::/64 six";

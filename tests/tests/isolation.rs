@@ -34,7 +34,7 @@ fn dropped(host: &Host, counter: &str) -> Result<u64> {
 #[test]
 #[ignore = "needs root"]
 fn the_debug_log_contains_dropped_frames_with_a_reason() {
-    Plan::mesh(1).without_keys().test("framelog", |lab: &Lab| {
+    Plan::mesh(1).test("framelog", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&["--log-level=debug"])?;
         let (forger, target) = (host.container("forger")?, host.container("target")?);
@@ -66,10 +66,11 @@ fn the_debug_log_contains_dropped_frames_with_a_reason() {
 #[test]
 #[ignore = "needs root"]
 fn frames_with_forged_addresses_are_dropped() {
-    Plan::mesh(2).without_keys().test("isolate", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("isolate", |lab: &Lab| {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         one.launch(&[])?;
         two.launch(&[&one.address().to_string()])?;
+        lab.grant_all("10.2.0.0/16")?;
         one.wait_connection_to(two, &["fastdp", "established"])?;
         let container = |host: &Host, name: &str, address: &str| -> Result<(Container, Ipv4Addr)> {
             let container = host.container(name)?;
@@ -195,10 +196,11 @@ impl Target {
 #[test]
 #[ignore = "needs root"]
 fn vlan_tags_do_not_hide_forged_addresses() {
-    Plan::mesh(2).without_keys().test("isotags", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("isotags", |lab: &Lab| {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         one.launch(&[])?;
         two.launch(&[&one.address().to_string()])?;
+        lab.grant_all("10.2.0.0/16")?;
         one.wait_connection_to(two, &["fastdp", "established"])?;
         let red = one.container("red")?;
         let own = *one
@@ -274,7 +276,7 @@ fn vlan_tags_do_not_hide_forged_addresses() {
 #[test]
 #[ignore = "needs root"]
 fn frames_with_forged_addresses_are_dropped_in_docker_networks() {
-    Plan::mesh(1).without_keys().test("isodocker", |lab: &Lab| {
+    Plan::members(1).test("isodocker", |lab: &Lab| {
         let host = lab.host(1)?;
         let engine = Engine::start(host)?;
         engine.launch(&["--ipalloc-init=consensus=1"])?;

@@ -31,7 +31,7 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(host: &Host, name: &'stat
     // moment would never be restored, so they are read until they are stable on the fast path.
     let expected = wait_for(&format!("stable entries of {name}"), LIMIT, || {
         let entries = read(&map)?;
-        host.wait_connections(1, "established fastdp")?;
+        host.wait_connections(1, "established unencrypted fastdp")?;
         Ok((read(&map)? == entries).then_some(entries))
     })?;
     ensure!(!expected.is_empty(), "{name} is empty");
@@ -64,12 +64,12 @@ fn check_repairs<const KEY: usize, const VALUE: usize>(host: &Host, name: &'stat
 #[test]
 #[ignore = "needs root"]
 fn the_daemon_repairs_its_bpf_maps() {
-    Plan::mesh(2).without_keys().test("maps", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("maps", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
         let (host, (one, two)) = (lab.host(1)?, first_and_last(&ends)?);
-        host.wait_connections(1, "established fastdp")?;
+        host.wait_connections(1, "established unencrypted fastdp")?;
 
         // Each hash map is repaired, and traffic passes afterwards.
         check_repairs::<4, 72>(host, "PEERS")?;
@@ -96,8 +96,12 @@ fn the_daemon_repairs_its_bpf_maps() {
                 ..right
             }),
         ] {
+            // No member can take an address that seems to be on this host, so that entry would have to expire.
+            let is_local = wrong.is_some_and(|entry| entry.flags == MacEntry::LOCAL);
             for (mac, _) in macs.entries()? {
-                macs.set(mac, wrong)?;
+                if mac == own || !is_local {
+                    macs.set(mac, wrong)?;
+                }
             }
             wait_for("a repair of the container's MAC address", LIMIT, || {
                 let mut all = macs.entries()?.into_iter().filter(is_at_port);

@@ -7,7 +7,7 @@ use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
 
-const FAST: &str = "established fastdp";
+const FAST: &str = "established unencrypted fastdp";
 
 /// Checks that pings of 3,000 bytes arrive, with and without fragmentation by the sender, and that TCP works.
 fn check_all_sizes(from: &Container, to: &Endpoint) -> Result<()> {
@@ -35,7 +35,7 @@ fn no_firewall_finding(host: &Host) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn hosts_with_different_mtus() {
-    Plan::mesh(3).without_keys().test("unequal", |lab: &Lab| {
+    Plan::mesh(3).trusted().test("unequal", |lab: &Lab| {
         for (host, mtu) in lab.hosts().iter().zip([9000, 1500, 1400]) {
             lab.set_mtu(host, mtu)?;
         }
@@ -59,7 +59,7 @@ fn hosts_with_different_mtus() {
         let first = lab.host(1)?;
         first.wait_connection_to(
             lab.host(2)?,
-            &["mtu=1416", "mtu-limited=\"the peer's overlay MTU is 1416\""],
+            &["mtu=1412", "mtu-limited=\"the peer's overlay MTU is 1412\""],
         )?;
 
         // Large packets of the host itself also arrive, although they take the bridge.
@@ -88,7 +88,7 @@ fn hosts_with_different_mtus() {
 #[test]
 #[ignore = "needs root"]
 fn packets_are_relayed_to_a_host_with_a_smaller_mtu() {
-    Plan::mesh(3).without_keys().test("unequal-relay", |lab: &Lab| {
+    Plan::mesh(3).trusted().test("unequal-relay", |lab: &Lab| {
         let [first, middle, last] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -109,50 +109,47 @@ fn packets_are_relayed_to_a_host_with_a_smaller_mtu() {
 #[test]
 #[ignore = "needs root"]
 fn the_fast_path_adapts_to_a_smaller_path_mtu() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .test("lowmtu", |lab: &Lab| {
-            let (first, second) = (lab.host(1)?, lab.host(2)?);
-            lab.launch_all(&[])?;
-            let ends = attach_all(lab)?;
-            wait_all_pings(&ends)?;
-            let (one, two) = first_and_last(&ends)?;
-            for (host, other) in [(first, second), (second, first)] {
-                host.wait_connection_to(other, &[FAST, "mtu=1416"])?;
-            }
+    Plan::mesh(2).trusted().dual_stack().test("lowmtu", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        lab.launch_all(&[])?;
+        let ends = attach_all(lab)?;
+        wait_all_pings(&ends)?;
+        let (one, two) = first_and_last(&ends)?;
+        for (host, other) in [(first, second), (second, first)] {
+            host.wait_connection_to(other, &[FAST, "mtu=1412"])?;
+        }
 
-            // The path starts to drop packets above 1400 bytes silently, and both hosts detect this. VXLAN needs 50 of
-            // these bytes over IPv4, and 70 over IPv6.
-            let mtu = if first.address().is_ipv4() {
-                "mtu=1350"
-            } else {
-                "mtu=1330"
-            };
-            let _traffic = keep_busy(one, two)?;
-            let block = lab.drop_longer_than(1400)?;
-            for (host, other) in [(first, second), (second, first)] {
-                host.wait_connection_to(other, &[FAST, mtu, "mtu-limited=\"the path's MTU is 1400\""])?;
-                no_firewall_finding(host)?;
-            }
-            ensure!(block.dropped()? > 0, "the firewall dropped nothing");
-            check_all_sizes(&one.container, two)?;
-            check_all_sizes(&two.container, one)?;
-            // The check is repeated, because a late heartbeat moves the connection to sleeve for a while, and `doctor` does
-            // not report the path MTU meanwhile.
-            wait_for("doctor to report the path MTU", LIMIT, || {
-                let printed = first.weave(&["doctor"])?.stdout;
-                ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
-                Ok(Some(()))
-            })?;
-            Ok(())
-        });
+        // The path starts to drop packets above 1400 bytes silently, and both hosts detect this. VXLAN needs 50 of
+        // these bytes over IPv4, and 70 over IPv6.
+        let mtu = if first.address().is_ipv4() {
+            "mtu=1350"
+        } else {
+            "mtu=1330"
+        };
+        let _traffic = keep_busy(one, two)?;
+        let block = lab.drop_longer_than(1400)?;
+        for (host, other) in [(first, second), (second, first)] {
+            host.wait_connection_to(other, &[FAST, mtu, "mtu-limited=\"the path's MTU is 1400\""])?;
+            no_firewall_finding(host)?;
+        }
+        ensure!(block.dropped()? > 0, "the firewall dropped nothing");
+        check_all_sizes(&one.container, two)?;
+        check_all_sizes(&two.container, one)?;
+        // The check is repeated, because a late heartbeat moves the connection to sleeve for a while, and `doctor` does
+        // not report the path MTU meanwhile.
+        wait_for("doctor to report the path MTU", LIMIT, || {
+            let printed = first.weave(&["doctor"])?.stdout;
+            ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
+            Ok(Some(()))
+        })?;
+        Ok(())
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_fast_path_adapts_to_a_smaller_mtu_of_an_interface() {
-    Plan::mesh(2).without_keys().test("lowmtu-link", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("lowmtu-link", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         lab.disable_offloads()?;
         lab.launch_all(&[])?;

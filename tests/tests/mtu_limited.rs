@@ -13,7 +13,7 @@ use weave_tests::lab::{Container, Host, Lab, Link, MtuLimit, Options, Plan, Unde
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::traffic::bulk_tcp;
 
-const FAST: &str = "established fastdp";
+const FAST: &str = "established unencrypted fastdp";
 
 fn mtu_of(container: &Container) -> Result<u32> {
     let link = container.exec(&["ip", "-o", "link", "show", "ethwe"])?.ok()?;
@@ -53,7 +53,7 @@ fn check_traffic(from: &Endpoint, to: &Endpoint) -> Result<()> {
 #[ignore = "needs root"]
 fn a_peer_behind_an_mtu_limited_vpn_changes_no_container() {
     Plan::mesh(3)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Ipv4)
         .test("vpn", |lab: &Lab| {
@@ -70,13 +70,13 @@ fn a_peer_behind_an_mtu_limited_vpn_changes_no_container() {
             third.launch(&[&seed, &first.address().to_string()])?;
             let three = third.endpoint("c")?;
             first.wait_connection_to(third, &[FAST, "mtu-limited="])?;
-            ensure!(mtu_of(&one.container)? == 1416, "a running container was changed");
+            ensure!(mtu_of(&one.container)? == 1412, "a running container was changed");
             first.wait_connection_to(third, &[FAST, "mtu=1230"])?;
-            first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
+            first.wait_connection_to(second, &[FAST, "mtu=1412"])?;
             check_traffic(&one, &three)?;
             check_traffic(&three, &one)?;
             check_traffic(&two, &one)?;
-            ensure!(mtu_of(&first.endpoint("new")?.container)? == 1416);
+            ensure!(mtu_of(&first.endpoint("new")?.container)? == 1412);
 
             // The host itself is told that its packets are too long, although they take the bridge.
             first.weave(&["expose"])?.ok()?;
@@ -85,12 +85,8 @@ fn a_peer_behind_an_mtu_limited_vpn_changes_no_container() {
 }
 
 /// Runs traffic over a path of 1300 bytes that sends no ICMP errors and drops fragments.
-fn silent_path(name: &str, options: Options, state: &[&str]) {
-    let plan = Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .underlay(Underlay::Ipv4)
-        .options(options);
+fn silent_path(name: &str, plan: Plan, state: &[&str]) {
+    let plan = plan.dual_stack().underlay(Underlay::Ipv4);
     plan.test(name, |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let _site = lab.site(&[second], Wiring::default().mtu_limit(MtuLimit::Silent(1300)))?;
@@ -107,23 +103,21 @@ fn silent_path(name: &str, options: Options, state: &[&str]) {
 #[test]
 #[ignore = "needs root"]
 fn ipv6_passes_a_silent_mtu_limited_path_on_the_fast_path() {
-    silent_path("silent", Options::new(), &[FAST, "mtu=1250"]);
+    silent_path("silent", Plan::mesh(2).trusted(), &[FAST, "mtu=1250"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn ipv6_passes_a_silent_mtu_limited_path_on_sleeve() {
-    let options = Options::new()
-        .no_fastdp()
-        .password("correct horse battery staple");
-    silent_path("silent-sleeve", options, &["sleeve", "mtu=1214"]);
+    let plan = Plan::mesh(2).options(Options::new().no_fastdp());
+    silent_path("silent-sleeve", plan, &["sleeve", "mtu=1214"]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_path_that_sends_icmp_errors_is_followed() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Ipv4)
         .test("told", |lab: &Lab| {
@@ -134,11 +128,11 @@ fn a_path_that_sends_icmp_errors_is_followed() {
             wait_all_pings(&ends)?;
             let (one, two) = first_and_last(&ends)?;
             let _traffic = keep_busy(one, two)?;
-            first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
+            first.wait_connection_to(second, &[FAST, "mtu=1412"])?;
             site.rewire(site.wiring().mtu_limit(MtuLimit::WithIcmp(1300)))?;
             first.wait_connection_to(second, &[FAST, "mtu=1250"])?;
             second.wait_connection_to(first, &[FAST, "mtu=1250"])?;
-            ensure!(mtu_of(&one.container)? == 1416, "a running container was changed");
+            ensure!(mtu_of(&one.container)? == 1412, "a running container was changed");
             check_traffic(one, two)
         });
 }
@@ -167,15 +161,15 @@ fn forge_too_big(forger: &Host, victim: Ipv4Addr, peer: Ipv4Addr) -> Result<()> 
 #[ignore = "needs root"]
 fn a_forged_icmp_error_changes_no_mtu() {
     for (name, options, state) in [
-        ("forged", Options::new(), [FAST, "mtu=1416"]),
+        ("forged", Options::new(), [FAST, "mtu=1412"]),
         (
             "forged-sleeve",
             Options::new().no_fastdp(),
-            ["sleeve", "mtu=1416"],
+            ["sleeve", "mtu=1412"],
         ),
     ] {
         let plan = Plan::mesh(2)
-            .without_keys()
+            .trusted()
             .dual_stack()
             .underlay(Underlay::Ipv4)
             .options(options);
@@ -194,7 +188,7 @@ fn a_forged_icmp_error_changes_no_mtu() {
             let check = || {
                 first.wait_connection_to(second, &state)?;
                 wait_for("a response to a ping of full size", LIMIT, || {
-                    ping_size(&one.container, two.ip, 1416, "do")?.ok().map(Some)
+                    ping_size(&one.container, two.ip, 1412, "do")?.ok().map(Some)
                 })
             };
             bulk_tcp(one.container.netns(), two.container.netns(), two.ip, 1 << 20)?;
@@ -210,31 +204,28 @@ fn a_forged_icmp_error_changes_no_mtu() {
 #[test]
 #[ignore = "needs root"]
 fn running_containers_keep_their_mtu_until_the_operator_sets_one() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("kept", |lab: &Lab| {
-            let host = lab.host(1)?;
-            let _site = lab.site(&[host], Wiring::default().bridged().mtu(9000))?;
-            host.launch(&[])?;
-            let old = host.endpoint("old")?.container;
-            ensure!(mtu_of(&old)? == 8916, "the bridge over the card was not noticed");
+    Plan::mesh(1).dual_stack().test("kept", |lab: &Lab| {
+        let host = lab.host(1)?;
+        let _site = lab.site(&[host], Wiring::default().bridged().mtu(9000))?;
+        host.launch(&[])?;
+        let old = host.endpoint("old")?.container;
+        ensure!(mtu_of(&old)? == 8912, "the bridge over the card was not noticed");
 
-            host.sh("ip link set eth1 mtu 1500")?;
-            host.kill_daemon()?;
-            host.launch(&[])?;
-            let new = host.endpoint("new")?.container;
-            ensure!([mtu_of(&old)?, mtu_of(&new)?] == [8916; 2]);
-            let status = host.weave(&["status"])?.ok()?;
-            ensure!(
-                status.contains("kept for running containers, instead of 1416"),
-                "{status}"
-            );
+        host.sh("ip link set eth1 mtu 1500")?;
+        host.kill_daemon()?;
+        host.launch(&[])?;
+        let new = host.endpoint("new")?.container;
+        ensure!([mtu_of(&old)?, mtu_of(&new)?] == [8912; 2]);
+        let status = host.weave(&["status"])?.ok()?;
+        ensure!(
+            status.contains("kept for running containers, instead of 1412"),
+            "{status}"
+        );
 
-            host.kill_daemon()?;
-            host.launch(&["--mtu=1400"])?;
-            wait_for("the MTU of the option", LIMIT, || {
-                Ok(([mtu_of(&old)?, mtu_of(&new)?] == [1400; 2]).then_some(()))
-            })
-        });
+        host.kill_daemon()?;
+        host.launch(&["--mtu=1400"])?;
+        wait_for("the MTU of the option", LIMIT, || {
+            Ok(([mtu_of(&old)?, mtu_of(&new)?] == [1400; 2]).then_some(()))
+        })
+    });
 }

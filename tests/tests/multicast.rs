@@ -108,7 +108,8 @@ fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
     Ok(ends)
 }
 
-/// Follows listeners in a line of three hosts. `reached` are the containers that get a group to which the first one on
+/// Follows listeners in a line of three hosts of an open cluster, whose relay sees the groups that it passes on.
+/// `reached` are the containers that get a group to which the first one on
 /// the last host listens: without BPF, all those of a host through which it passes.
 fn check_line(lab: &Lab, reached: &str) -> Result<()> {
     let (ends, mut fastest) = (launch(lab)?, Duration::MAX);
@@ -182,7 +183,7 @@ fn stream_without_loss(from: &Container, listener: &UdpSocket, done: &AtomicBool
 #[ignore = "needs root"]
 fn listeners_lose_nothing_while_a_daemon_is_away() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("groups-restart", |lab| {
             let (ends, done) = (launch(lab)?, AtomicBool::new(false));
@@ -219,7 +220,7 @@ fn listeners_lose_nothing_while_a_daemon_is_away() {
 #[ignore = "needs root"]
 fn hosts_routers_and_greedy_containers_get_their_groups() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("groups-special", |lab| {
             let (mut ends, host) = (launch(lab)?, lab.host(2)?);
@@ -271,7 +272,7 @@ fn hosts_routers_and_greedy_containers_get_their_groups() {
 #[test]
 #[ignore = "needs root"]
 fn no_report_suppresses_that_of_another_container() {
-    Plan::mesh(1).without_keys().dual_stack().test("suppression", |lab: &Lab| {
+    Plan::mesh(1).dual_stack().test("suppression", |lab: &Lab| {
         let ends = launch(lab)?;
         let (first, second) = (&ends[0].container, &ends[1].container);
         let old = ["net.ipv4.conf.all.force_igmp_version=2", "net.ipv6.conf.all.force_mld_version=1"];
@@ -295,7 +296,7 @@ fn no_report_suppresses_that_of_another_container() {
 #[ignore = "needs root"]
 fn a_datagram_of_the_host_arrives_once() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("host-sends", |lab: &Lab| {
             let (ends, host, group) = (launch(lab)?, lab.host(1)?, GROUPS[0]);

@@ -10,18 +10,11 @@ use weave_tests::endpoints::{
 };
 use weave_tests::lab::{Host, Lab, Options, Place, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for, wait_for_without_backoff};
-use weave_tests::sleeve::PASSWORD;
 use weave_tests::wiretap::{SECRET, secret_pings};
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 const DIRECT: &str = "path=direct";
 const OVER_TCP: &str = "frames go over TCP";
-
-fn plan(hosts: u8) -> Plan {
-    Plan::mesh(hosts)
-        .without_keys()
-        .options(Options::new().password(PASSWORD))
-}
 
 /// Returns the number of frames and fragments that a host's sleeve has passed on.
 fn relayed(host: &Host) -> Result<u64> {
@@ -84,7 +77,7 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
         PortChanging,
         NoUdp,
     ];
-    plan(7).test("nat-all", |lab: &Lab| {
+    Plan::mesh(7).test("nat-all", |lab: &Lab| {
         lab.internet(&places)?.launch_all(&[])?;
         let (ends, hosts) = (attach_all(lab)?, lab.hosts());
         wait_all_pings(&ends)?;
@@ -127,7 +120,7 @@ fn every_pair_passes_traffic_and_is_direct_where_that_is_possible() {
 #[test]
 #[ignore = "needs root"]
 fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
-    plan(3).test("nat-move", |lab: &Lab| {
+    Plan::mesh(3).test("nat-move", |lab: &Lab| {
         let internet = lab.internet(&[Place::Public, Place::Filtering, Place::Filtering])?;
         let [relay, left, right] = lab.hosts() else {
             unreachable!()
@@ -183,8 +176,10 @@ fn traffic_leaves_the_relay_without_a_loss_and_survives_a_new_address() {
 #[ignore = "needs root"]
 fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
     // Hosts with room for another connection would punch before the first packet.
-    let limited = || Options::new().password(PASSWORD).arg("--conn-limit=1");
-    let plan = plan(3).host_options(2, limited()).host_options(3, limited());
+    let limited = || Options::new().arg("--conn-limit=1");
+    let plan = Plan::mesh(3)
+        .host_options(2, limited())
+        .host_options(3, limited());
     plan.test("nat-first", |lab: &Lab| {
         let internet = lab.internet(&[Place::Public, Place::Bare, Place::Bare])?;
         let [_, left, right] = lab.hosts() else {
@@ -222,8 +217,8 @@ fn the_first_packets_are_relayed_and_none_is_lost_by_the_move() {
 #[test]
 #[ignore = "needs root"]
 fn hosts_on_one_lan_and_beyond_the_limit_of_connections_use_their_own_addresses() {
-    let limited = || Options::new().password(PASSWORD).arg("--conn-limit=1");
-    plan(4)
+    let limited = || Options::new().arg("--conn-limit=1");
+    Plan::mesh(4)
         .host_options(2, limited())
         .host_options(3, limited())
         .test("nat-lan", |lab: &Lab| {
@@ -242,7 +237,7 @@ fn hosts_on_one_lan_and_beyond_the_limit_of_connections_use_their_own_addresses(
 #[test]
 #[ignore = "needs root"]
 fn another_relay_stands_in_for_one_that_hangs() {
-    plan(4).test("nat-hang", |lab: &Lab| {
+    Plan::mesh(4).test("nat-hang", |lab: &Lab| {
         lab.internet(&[
             Place::Public,
             Place::PortChanging,
@@ -283,7 +278,7 @@ fn another_relay_stands_in_for_one_that_hangs() {
 #[test]
 #[ignore = "needs root"]
 fn a_relay_never_has_the_plain_text() {
-    Plan::mesh(3).without_keys().test("nat-blind", |lab: &Lab| {
+    Plan::mesh(3).test("nat-blind", |lab: &Lab| {
         lab.internet(&[Place::Public, Place::PortChanging, Place::PortChanging])?;
         let [relay, left, right] = lab.hosts() else {
             unreachable!()
@@ -348,11 +343,11 @@ fn has_in_memory(host: &Host) -> Result<bool> {
 #[test]
 #[ignore = "needs root"]
 fn frames_go_over_tcp_while_udp_is_blocked() {
-    for (name, options) in [
-        ("nat-tcp", Options::new()),
-        ("nat-tcp-sealed", Options::new().password(PASSWORD)),
+    for (name, plan) in [
+        ("nat-tcp-open", Plan::mesh(2).without_keys()),
+        ("nat-tcp", Plan::mesh(2)),
     ] {
-        Plan::mesh(2).without_keys().options(options).test(name, |lab: &Lab| {
+        plan.test(name, |lab: &Lab| {
             let internet = lab.internet(&[Place::Public, Place::NoUdp])?;
             let [public, hidden] = lab.hosts() else { unreachable!() };
             // Only port 443 leaves the site.

@@ -1,9 +1,8 @@
 //! Hosts behind different NATs depend on no third (wire.md 14.8).
 
 use anyhow::Result;
-use weave_tests::lab::{Host, Lab, Options, Place, Plan};
+use weave_tests::lab::{Host, Lab, Place, Plan};
 use weave_tests::process::{LIMIT, wait_for};
-use weave_tests::sleeve::PASSWORD;
 
 /// Waits until a host's topology has this many peers, and both ends of a connection over UDP.
 fn wait_topology(host: &Host, count: usize) -> Result<()> {
@@ -32,9 +31,7 @@ fn check_new_name(from: &Host, to: &Host, name: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn hosts_behind_nat_need_no_hub_even_after_a_reboot() {
-    let plan = Plan::mesh(3)
-        .without_keys()
-        .options(Options::new().password(PASSWORD));
+    let plan = Plan::mesh(3);
     plan.test("nat-no-hub", |lab: &Lab| {
         let internet = lab.internet(&[Place::Public, Place::Filtering, Place::Filtering])?;
         let [hub, left, right] = lab.hosts() else {

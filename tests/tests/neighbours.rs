@@ -5,7 +5,7 @@ use weave_tests::endpoints::{attach_all, wait_all_pings, wait_broadcast_answers}
 use weave_tests::lab::{Host, Lab, Link, Nat, Plan, Underlay, Wiring, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
-const FAST: &str = "established fastdp";
+const FAST: &str = "established unencrypted fastdp";
 const INIT: &str = "--ipalloc-init=consensus=3";
 
 /// Checks that all containers reach each other, by unicast and by broadcast.
@@ -21,13 +21,13 @@ fn check_traffic(lab: &Lab) -> Result<()> {
 #[ignore = "needs root"]
 fn hosts_behind_one_nat_address_reach_each_other_through_a_relay() {
     Plan::mesh(3)
-        .without_keys()
+        .trusted()
         .underlay(Underlay::Ipv4)
         .test("one-address", |lab: &Lab| {
             let (public, first, second) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
             let _site = lab.site(&[first, second], Wiring::default().nat(Nat::ForwardsPorts))?;
             public.launch(&[INIT])?;
-            for (host, state) in [(first, FAST), (second, "established sleeve")] {
+            for (host, state) in [(first, FAST), (second, "established unencrypted sleeve")] {
                 // With discovery, the two would connect over their LAN.
                 host.launch(&[INIT, "--no-discovery", &public.address().to_string()])?;
                 public.wait_connection_to(host, &[state])?;
@@ -40,7 +40,7 @@ fn hosts_behind_one_nat_address_reach_each_other_through_a_relay() {
 #[ignore = "needs root"]
 fn hosts_with_one_address_and_two_ports_both_have_the_fast_path() {
     let plan = Plan::mesh(3)
-        .without_keys()
+        .trusted()
         .underlay(Underlay::Ipv4)
         .without_firewall();
     plan.test("two-ports", |lab: &Lab| {
@@ -82,7 +82,7 @@ fn a_peer_behind_a_tap_is_named_while_it_is_dropped_and_admitted_once_it_is_give
         ("tap-bridged", Underlay::Ipv6, tap.bridged()),
     ] {
         Plan::mesh(2)
-            .without_keys()
+            .trusted()
             .dual_stack()
             .underlay(underlay)
             .test(name, |lab: &Lab| {

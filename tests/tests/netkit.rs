@@ -21,73 +21,70 @@ const PACKETS: u64 = 100;
 #[test]
 #[ignore = "needs root, netkit"]
 fn containers_on_netkit_skip_the_queue_and_keep_every_check() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .test("netkit", |lab: &Lab| {
-            let (first, second) = (lab.host(1)?, lab.host(2)?);
-            let [client, outsider, server] = App::launch_trio(lab)?;
-            ensure!(first.weave(&["status"])?.ok()?.contains("Interfaces: netkit\n"));
-            let IpAddr::V4(target) = server.ip else {
-                bail!("the server has no IPv4 address")
-            };
+    Plan::mesh(2).trusted().dual_stack().test("netkit", |lab: &Lab| {
+        let (first, second) = (lab.host(1)?, lab.host(2)?);
+        let [client, outsider, server] = App::launch_trio(lab)?;
+        ensure!(first.weave(&["status"])?.ok()?.contains("Interfaces: netkit\n"));
+        let IpAddr::V4(target) = server.ip else {
+            bail!("the server has no IPv4 address")
+        };
 
-            // Containers of `attach` and of CNI get netkit pairs, and reach each other.
-            let (pod, _) = Runtime::new(first)?.attached("pod")?;
-            for container in [&client.container, &outsider.container, &pod] {
-                ensure!(interface(container)?.0 == "netkit");
-                wait_linked(first, container)?;
-                container.wait_ping(client.ip)?;
-            }
-            wait_linked(second, &server.container)?;
-            ensure!(first.weave(&["ps"])?.ok()?.contains(&format!("{}/", client.ip)));
+        // Containers of `attach` and of CNI get netkit pairs, and reach each other.
+        let (pod, _) = Runtime::new(first)?.attached("pod")?;
+        for container in [&client.container, &outsider.container, &pod] {
+            ensure!(interface(container)?.0 == "netkit");
+            wait_linked(first, container)?;
+            container.wait_ping(client.ip)?;
+        }
+        wait_linked(second, &server.container)?;
+        ensure!(first.weave(&["ps"])?.ok()?.contains(&format!("{}/", client.ip)));
 
-            // Traffic to another host skips the queue between container and host, but not source validation.
-            wait_queue_skipped(first, &client, &server)?;
-            for address in [server.ip, implied_ipv6(target).into()] {
-                bulk_tcp(
-                    client.container.netns(),
-                    server.container.netns(),
-                    address,
-                    300_000,
-                )?;
-            }
-            wait_large_ping(&client.container, target)?;
-            check_source_validation(first, &client.container, &server.container, target)?;
+        // Traffic to another host skips the queue between container and host, but not source validation.
+        wait_queue_skipped(first, &client, &server)?;
+        for address in [server.ip, implied_ipv6(target).into()] {
+            bulk_tcp(
+                client.container.netns(),
+                server.container.netns(),
+                address,
+                300_000,
+            )?;
+        }
+        wait_large_ping(&client.container, target)?;
+        check_source_validation(first, &client.container, &server.container, target)?;
 
-            // The BPF link is restored, outlives the daemon, and is adopted by a daemon that creates veth pairs.
-            std::fs::remove_file(wait_linked(first, &client.container)?)?;
-            wait_linked(first, &client.container)?;
-            first.kill_daemon()?;
-            wait_queue_skipped(first, &client, &server)?;
-            first.launch(&["--no-netkit", &second.address().to_string()])?;
-            let (on_veth, _) = first.attached("veth")?;
-            ensure!(interface(&on_veth)?.0 == "veth");
-            on_veth.wait_ping(client.ip)?;
-            on_veth.wait_ping(server.ip)?;
-            wait_queue_skipped(first, &client, &server)?;
+        // The BPF link is restored, outlives the daemon, and is adopted by a daemon that creates veth pairs.
+        std::fs::remove_file(wait_linked(first, &client.container)?)?;
+        wait_linked(first, &client.container)?;
+        first.kill_daemon()?;
+        wait_queue_skipped(first, &client, &server)?;
+        first.launch(&["--no-netkit", &second.address().to_string()])?;
+        let (on_veth, _) = first.attached("veth")?;
+        ensure!(interface(&on_veth)?.0 == "veth");
+        on_veth.wait_ping(client.ip)?;
+        on_veth.wait_ping(server.ip)?;
+        wait_queue_skipped(first, &client, &server)?;
 
-            // The client's egress policy is enforced. The server's policy is left out (`[..1]`), so that only the sending
-            // side can block the connection.
-            let (allowed, forbidden) = (server.listen(80)?, server.listen(81)?);
-            policy::apply(first, &only_between("client", "server", 80)[..1])?;
-            client.connect(&allowed)?;
-            client.cannot_connect(&forbidden)?;
-            outsider.connect(&forbidden)?;
+        // The client's egress policy is enforced. The server's policy is left out (`[..1]`), so that only the sending
+        // side can block the connection.
+        let (allowed, forbidden) = (server.listen(80)?, server.listen(81)?);
+        policy::apply(first, &only_between("client", "server", 80)[..1])?;
+        client.connect(&allowed)?;
+        client.cannot_connect(&forbidden)?;
+        outsider.connect(&forbidden)?;
 
-            // `detach` and `reset` delete netkit pairs.
-            first.detach(&outsider.container, &[])?;
-            ensure!(
-                interface(&outsider.container).is_err(),
-                "detach has left the interface"
-            );
-            first.weave(&["reset"])?.ok()?;
-            ensure!(
-                interface(&client.container).is_err(),
-                "reset has left an interface"
-            );
-            Ok(())
-        });
+        // `detach` and `reset` delete netkit pairs.
+        first.detach(&outsider.container, &[])?;
+        ensure!(
+            interface(&outsider.container).is_err(),
+            "detach has left the interface"
+        );
+        first.weave(&["reset"])?.ok()?;
+        ensure!(
+            interface(&client.container).is_err(),
+            "reset has left an interface"
+        );
+        Ok(())
+    });
 }
 
 #[test]

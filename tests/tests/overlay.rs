@@ -18,12 +18,12 @@ const TCP_BYTES: usize = 64 << 20;
 #[test]
 #[ignore = "needs root"]
 fn containers_on_two_hosts_reach_each_other() {
-    Plan::mesh(2).without_keys().test("two-hosts", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("two-hosts", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
         for host in lab.hosts() {
-            host.wait_connections(1, "established fastdp")?;
+            host.wait_connections(1, "established unencrypted fastdp")?;
         }
         let [one, two] = ends.as_slice() else {
             anyhow::bail!("the lab does not have two hosts")
@@ -44,11 +44,11 @@ fn containers_on_two_hosts_reach_each_other() {
 #[ignore = "needs root"]
 fn containers_run_their_own_tunnel_through_the_overlay() {
     for (options, overlay) in [(&[][..], "fastdp"), (&["--no-fastdp"], "sleeve")] {
-        Plan::mesh(2).without_keys().test("nested", |lab: &Lab| {
+        Plan::mesh(2).trusted().test("nested", |lab: &Lab| {
             lab.launch_all(options)?;
             let ends = attach_all(lab)?;
             for host in lab.hosts() {
-                host.wait_connections(1, &format!("established {overlay}"))?;
+                host.wait_connections(1, &format!("established unencrypted {overlay}"))?;
             }
             wait_all_pings(&ends)?;
 
@@ -74,7 +74,7 @@ fn containers_run_their_own_tunnel_through_the_overlay() {
 #[test]
 #[ignore = "needs root"]
 fn containers_on_one_host_reach_each_other() {
-    Plan::mesh(1).without_keys().test("one-host", |lab: &Lab| {
+    Plan::mesh(1).test("one-host", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let (one, two) = (host.endpoint("c1")?, host.endpoint("c2")?);
@@ -87,14 +87,14 @@ fn containers_on_one_host_reach_each_other() {
 #[test]
 #[ignore = "needs root"]
 fn five_hosts_connect_and_allocate_distinct_addresses() {
-    Plan::mesh(5).without_keys().test("five", |lab: &Lab| {
+    Plan::mesh(5).trusted().test("five", |lab: &Lab| {
         // Each host is given the address of one other host only.
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         let distinct: BTreeSet<Ipv4Addr> = ends.iter().map(|end| end.ip).collect();
         ensure!(distinct.len() == 5, "an address was allocated twice: {ends:?}");
         for host in lab.hosts() {
-            host.wait_connections(4, "established fastdp")?;
+            host.wait_connections(4, "established unencrypted fastdp")?;
         }
         wait_all_pings(&ends)
     });
@@ -103,12 +103,14 @@ fn five_hosts_connect_and_allocate_distinct_addresses() {
 #[test]
 #[ignore = "needs root"]
 fn packets_between_the_ends_of_a_line_are_relayed() {
-    Plan::line(3).without_keys().test("line", |lab: &Lab| {
+    Plan::line(3).trusted().test("line", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
-        lab.host(1)?.wait_connections(1, "established fastdp")?;
-        lab.host(2)?.wait_connections(2, "established fastdp")?;
+        lab.host(1)?
+            .wait_connections(1, "established unencrypted fastdp")?;
+        lab.host(2)?
+            .wait_connections(2, "established unencrypted fastdp")?;
         let [first, _, last] = ends.as_slice() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -121,30 +123,28 @@ fn packets_between_the_ends_of_a_line_are_relayed() {
 #[ignore = "needs root"]
 fn traffic_passes_with_xdp() {
     for mode in ["generic", "native"] {
-        Plan::line(3)
-            .without_keys()
-            .test(&format!("xdp-{mode}"), |lab: &Lab| {
-                lab.launch_all(&[&format!("--xdp={mode}")])?;
-                let ends = attach_all(lab)?;
-                wait_all_pings(&ends)?;
-                let [first, middle, last] = ends.as_slice() else {
-                    anyhow::bail!("the lab does not have three hosts")
-                };
-                bulk_tcp(
-                    first.container.netns(),
-                    middle.container.netns(),
-                    middle.ip,
-                    8 << 20,
-                )?;
-                bulk_tcp(first.container.netns(), last.container.netns(), last.ip, 8 << 20)
-            });
+        Plan::line(3).trusted().test(&format!("xdp-{mode}"), |lab: &Lab| {
+            lab.launch_all(&[&format!("--xdp={mode}")])?;
+            let ends = attach_all(lab)?;
+            wait_all_pings(&ends)?;
+            let [first, middle, last] = ends.as_slice() else {
+                anyhow::bail!("the lab does not have three hosts")
+            };
+            bulk_tcp(
+                first.container.netns(),
+                middle.container.netns(),
+                middle.ip,
+                8 << 20,
+            )?;
+            bulk_tcp(first.container.netns(), last.container.netns(), last.ip, 8 << 20)
+        });
     }
 }
 
 #[test]
 #[ignore = "needs root"]
 fn traffic_resumes_when_a_link_is_up_again() {
-    Plan::mesh(2).without_keys().test("cut", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("cut", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
@@ -168,13 +168,13 @@ fn mtu_of(container: &Container) -> Result<u32> {
 #[test]
 #[ignore = "needs root"]
 fn packets_above_the_mtu_are_refused_or_fragmented() {
-    Plan::mesh(2).without_keys().test("mtu", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("mtu", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
         // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled daemon could lose them.
         for host in lab.hosts() {
-            host.wait_connections(1, "established fastdp")?;
+            host.wait_connections(1, "established unencrypted fastdp")?;
         }
         let (first, last) = first_and_last(&ends)?;
         let (one, two, target) = (&first.container, &last.container, &last.ip);
@@ -213,13 +213,13 @@ fn packets_above_the_mtu_are_refused_or_fragmented() {
 #[ignore = "needs root"]
 fn the_overlay_mtu_follows_the_underlay_or_the_option() {
     // Jumbo frames in the underlay raise the overlay MTU.
-    Plan::mesh(2).without_keys().mtu(9000).test("jumbo", |lab: &Lab| {
+    Plan::mesh(2).trusted().mtu(9000).test("jumbo", |lab: &Lab| {
         lab.launch_all(&[])?;
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
         // Wait for the fast path: the pings below are sent only once, and on sleeve a stalled daemon could lose them.
         for host in lab.hosts() {
-            host.wait_connections(1, "established fastdp")?;
+            host.wait_connections(1, "established unencrypted fastdp")?;
         }
         let [one, two] = ends.as_slice() else {
             anyhow::bail!("the lab does not have two hosts")
@@ -234,7 +234,7 @@ fn the_overlay_mtu_follows_the_underlay_or_the_option() {
     });
 
     // `--mtu` overrides the detected MTU.
-    Plan::mesh(1).without_keys().test("mtu-chosen", |lab: &Lab| {
+    Plan::mesh(1).trusted().test("mtu-chosen", |lab: &Lab| {
         let host: &Host = lab.host(1)?;
         host.launch(&["--mtu", "1200"])?;
         let (container, _) = host.attached("c")?;
@@ -248,7 +248,7 @@ fn the_overlay_mtu_follows_the_underlay_or_the_option() {
 #[ignore = "needs root"]
 fn traffic_resumes_after_an_underlay_address_changed() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("readdress", |lab: &Lab| {
             lab.launch_all(&[])?;
@@ -278,7 +278,7 @@ fn traffic_resumes_after_an_underlay_address_changed() {
                 let found = status
                     .stdout
                     .lines()
-                    .any(|line| line.contains(shown) && line.contains("established fastdp"));
+                    .any(|line| line.contains(shown) && line.contains("established unencrypted fastdp"));
                 Ok(found.then_some(()))
             })?;
             wait_all_pings(&ends)

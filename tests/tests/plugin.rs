@@ -58,7 +58,7 @@ fn launch(engines: &[&Engine], args: &[&str]) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
-    Plan::mesh(2).without_keys().test("plugin2", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("plugin2", |lab: &Lab| {
         let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
         launch(&[&one, &two], &[])?;
         let status = lab.host(1)?.weave(&["status"])?.ok()?;
@@ -147,7 +147,7 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
 
         // After a reset, the host can start as a new one, even if containers still run.
         two.weave(&["reset"])?.ok()?;
-        two.launch(&[])?;
+        two.weave(&["init", "--no-restart"])?.ok()?;
         two.host().attached("new").map(drop)
     });
 }
@@ -156,7 +156,7 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
 #[test]
 #[ignore = "needs root"]
 fn docker_networks_have_subnets_and_options() {
-    Plan::mesh(1).without_keys().test("plugin1", |lab: &Lab| {
+    Plan::mesh(1).test("plugin1", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
         launch(&[&engine], &[])?;
         let create = |args: &[&str]| engine.docker(&[&["network", "create"], args].concat());
@@ -324,7 +324,7 @@ impl KeptResolver {
 #[test]
 #[ignore = "needs root"]
 fn a_resolver_that_keeps_its_socket_outlives_every_daemon() {
-    Plan::mesh(1).test("pluginkept", |lab: &Lab| {
+    Plan::members(1).test("pluginkept", |lab: &Lab| {
         let host = lab.host(1)?;
         let engine = Engine::start(host)?;
         launch(&[&engine], &[])?;
@@ -407,7 +407,7 @@ fn a_standby_process_that_fails_after_stop_is_replaced() {
 #[test]
 #[ignore = "needs root"]
 fn docker_is_answered_while_the_daemon_hangs_and_the_daemon_catches_up() {
-    Plan::mesh(1).without_keys().test("pluginhung", |lab: &Lab| {
+    Plan::members(1).test("pluginhung", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
         launch(&[&engine], &[])?;
         engine.run_with("box", &["--net=weave", "--name=gone", "--ip=10.32.9.9"])?;
@@ -497,7 +497,7 @@ fn docker_does_not_block_while_no_daemon_runs() {
 #[ignore = "needs root"]
 fn the_number_of_threads_does_not_grow_with_containers() {
     const COUNT: usize = 50;
-    Plan::mesh(1).without_keys().test("plugin-many", |lab: &Lab| {
+    Plan::mesh(1).test("plugin-many", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
         launch(&[&engine], &[])?;
         engine.run_with("box", &["--net=weave", "--name=first"])?;

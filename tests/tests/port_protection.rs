@@ -123,7 +123,7 @@ fn container_behind(host: &Host, device: &str, bridge: Option<&str>, subnet: &st
 fn containers_and_users_cannot_use_the_ports_for_peers() {
     // The host has no other firewall that could block the packets.
     let plan = Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .without_firewall();
@@ -211,7 +211,7 @@ fn peers_behind_allows_a_peer_in_a_virtual_machine() {
 /// `bits` is the length of the underlay's addresses.
 fn check_peers_behind(underlay: Underlay, bits: u8) {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(underlay)
         .test("behind", |lab: &Lab| {
@@ -303,7 +303,7 @@ fn status(host: &Host) -> Result<String> {
 fn services_on_127_0_0_1_are_protected_against_other_hosts() {
     // IPv6 has no setting like `route_localnet`.
     let plan = Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Ipv4)
         .without_firewall();

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::engine::{Engine, directory, need};
+use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{self, LIMIT, wait_for};
 
@@ -56,15 +56,15 @@ fn wait_answer(engine: &Engine<'_>, asker: &str, name: &str, expected: &[Ipv4Add
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root, Compose 2"]
 fn two_projects_keep_their_names_apart() {
     Plan::mesh(2).test("projects", |lab: &Lab| {
-        need("docker-compose")?;
         let (one, two) = (Engine::start(lab.host(1)?)?, Engine::start(lab.host(2)?)?);
         let options = ["--ipalloc-init=consensus=2", "--resolv-conf=/dev/null"];
         one.launch(&options)?;
         two.launch(&[options[0], options[1], &one.host().address().to_string()])?;
         for engine in [&one, &two] {
+            engine.install_compose()?;
             sh(engine, IMAGES)?;
             for project in ["shop", "wiki"] {
                 let (_, rest) = PAGE.split_once(&format!("# {project}/compose.yaml\n")).context("no file")?;
@@ -74,7 +74,7 @@ fn two_projects_keep_their_names_apart() {
             }
         }
         let up = |engine: &Engine<'_>, project: &str, service: &str| {
-            sh(engine, &format!("cd {project}; docker-compose up -d --no-deps {service} >&2; docker-compose ps -q {service}"))
+            sh(engine, &format!("cd {project}; docker compose up -d --no-deps {service} >&2; docker compose ps -q {service}"))
         };
         let (shop_web, shop_db) = (up(&one, "shop", "web")?, up(&two, "shop", "db")?);
         let (wiki_web, wiki_db) = (up(&one, "wiki", "web")?, up(&one, "wiki", "db")?);
@@ -88,7 +88,7 @@ fn two_projects_keep_their_names_apart() {
         // `shop` is a top-level domain.
         wait_answer(&one, &shop_web, "db.shop", &[])?;
         // The first query of a container comes before Docker has reported its start.
-        let first = sh(&one, "cd shop; docker-compose run --rm --no-deps -T web busybox nslookup -type=a db. || true")?;
+        let first = sh(&one, "cd shop; docker compose run --rm --no-deps -T web busybox nslookup -type=a db. || true")?;
         ensure!(!parse_answer(&first).contains(&wiki_db), "{first}");
 
         let full = "db.shop.weave.local, db.wiki.weave.local";
@@ -116,12 +116,12 @@ fn two_projects_keep_their_names_apart() {
         wait_answer(&one, &shop_web, "db", &[shop_db])?;
 
         // Nobody takes the place of a stopped service.
-        sh(&two, "cd shop; docker-compose stop db")?;
+        sh(&two, "cd shop; docker compose stop db")?;
         wait_answer(&one, "plain", "db.shop.weave.local", &[])?;
         wait_answer(&one, "plain", "db", &[])?;
         wait_answer(&one, &shop_web, "db", &[])?;
-        sh(&two, "cd shop; docker-compose start db")?;
-        let stopped = "cd wiki; docker-compose up -d --no-deps --force-recreate api; docker-compose stop api";
+        sh(&two, "cd shop; docker compose start db")?;
+        let stopped = "cd wiki; docker compose up -d --no-deps --force-recreate api; docker compose stop api";
         sh(&one, stopped)?;
         wait_answer(&one, &wiki_web, "api", &[])?;
         let shop_db = address(&two, &up(&two, "shop", "db")?, "weave")?;
@@ -132,7 +132,7 @@ fn two_projects_keep_their_names_apart() {
         wait_answer(&one, &shop_web, "db", &[shop_db])?;
 
         // Compose renames the old container, and removes it only after it has started the new one.
-        sh(&two, "cd shop; docker-compose up -d --no-deps --force-recreate db")?;
+        sh(&two, "cd shop; docker compose up -d --no-deps --force-recreate db")?;
         wait_answer(&one, &shop_web, "db", &[address(&two, &up(&two, "shop", "db")?, "weave")?])?;
         one.wait_ping(&shop_web, shop_db)
     });
@@ -141,7 +141,7 @@ fn two_projects_keep_their_names_apart() {
 #[test]
 #[ignore = "needs root"]
 fn a_container_gets_the_address_of_the_one_that_it_replaces() {
-    Plan::mesh(1).test("successor", |lab: &Lab| {
+    Plan::members(1).test("successor", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
         engine.launch(&["--resolv-conf=/dev/null"])?;
         let named = |name: &str| {
@@ -216,7 +216,7 @@ fn a_container_gets_the_address_of_the_one_that_it_replaces() {
         methods.into_iter().chain(["client"]).try_for_each(remove)?;
         wait_for("the release", LIMIT, || {
             let owned = engine.owned()?;
-            ensure!(!owned.contains("10.32."), "{owned}");
+            ensure!(!owned.contains("/13"), "{owned}");
             Ok(Some(()))
         })
     });

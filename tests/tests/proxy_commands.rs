@@ -51,8 +51,10 @@ fn check_entry_points_and_commands(world: &World<'_>) -> Result<()> {
         "{direct}"
     );
     let through = run(world.proxied_command("sh")?)?;
+    // The proxy keeps Weave Net's `No command specified`, which newer engines write in lower case.
+    let normalize = |text: &str| text.replace("No command", "no command");
     ensure!(
-        through == direct,
+        normalize(&through) == normalize(&direct),
         "through the proxy:\n{through}\nwithout it:\n{direct}"
     );
     Ok(())

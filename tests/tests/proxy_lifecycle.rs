@@ -155,7 +155,7 @@ fn check_owners(world: &World<'_>) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn addresses_follow_the_life_of_containers() {
-    Plan::mesh(1).test("proxylife", |lab: &Lab| {
+    Plan::members(1).test("proxylife", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
         world.launch(&[])?;
         world.run_detached("witness", &["--env", OTHER_SUBNET])?;
@@ -221,7 +221,7 @@ fn wait_nothing_left(world: &World<'_>) -> Result<()> {
 fn containers_may_end_before_they_are_attached() {
     Plan::mesh(1).without_keys().test("proxywait", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
-        // A single peer never reaches a consensus of three, so no address can be allocated.
+        // In an open cluster, a single peer never reaches a consensus of three, so no address can be allocated.
         world.launch(&["--ipalloc-init=consensus=3"])?;
         for how in [&["rm", "--force"][..], &["kill"]] {
             let name = how.concat();

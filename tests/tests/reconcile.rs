@@ -89,13 +89,13 @@ impl Pair<'_> {
 #[test]
 #[ignore = "needs root"]
 fn the_daemon_repairs_changes_of_the_host() {
-    Plan::mesh(2).without_keys().test("upkeep", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("upkeep", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         let ((one, address), (_, two)) = (host.attached("c1")?, other.attached("c2")?);
         host.weave(&["expose"])?.ok()?;
         one.wait_ping(two)?;
-        host.wait_connections(1, "established fastdp")?;
+        host.wait_connections(1, "established unencrypted fastdp")?;
         // A pin `underlay-` shows that the kernel has BPF links. A new port gets its links after `attach` returns, so
         // wait for them before recording the state.
         if host_state(host)?.iter().any(|line| line == "pin underlay-") {

@@ -33,7 +33,7 @@ fn wait_until_saved(host: &Host, address: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn hosts_reconnect_after_address_changes() {
-    Plan::mesh(3).without_keys().test("moved", |lab: &Lab| {
+    Plan::mesh(3).trusted().test("moved", |lab: &Lab| {
         let [first, second, third] = lab.hosts() else {
             anyhow::bail!("the lab does not have three hosts")
         };
@@ -46,7 +46,7 @@ fn hosts_reconnect_after_address_changes() {
         let joined = |count| -> Result<()> {
             lab.hosts()
                 .iter()
-                .try_for_each(|host| host.wait_connections(count, "established fastdp"))
+                .try_for_each(|host| host.wait_connections(count, "established unencrypted fastdp"))
         };
         joined(2)?;
 
@@ -97,7 +97,7 @@ fn with_names(host: &Host, command: &[&str]) -> Result<Output> {
 #[test]
 #[ignore = "needs root"]
 fn a_peer_whose_name_resolves_later_is_connected() {
-    Plan::mesh(2).without_keys().test("names-late", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("names-late", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         second.launch(&[])?;
         let hosts = first.run_dir().join("../hosts");
@@ -152,7 +152,7 @@ fn a_peer_whose_name_resolves_later_is_connected() {
 #[test]
 #[ignore = "needs root"]
 fn daemon_starts_before_the_host_has_its_address() {
-    Plan::mesh(2).without_keys().test("host-late", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("host-late", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         first.exec(&["ip", "address", "flush", "dev", "eth0"])?.ok()?;
         first.launch(&["--host=172.30.0.101"])?;
@@ -165,7 +165,7 @@ fn daemon_starts_before_the_host_has_its_address() {
         // Once the host has the address, peers can connect and the warning disappears.
         second.launch(&["172.30.0.101"])?;
         move_to(first, 101)?;
-        first.wait_connections(1, "established fastdp")?;
+        first.wait_connections(1, "established unencrypted fastdp")?;
         let status = first.weave(&["status"])?.ok()?;
         ensure!(!status.contains("has no address"), "{status}");
         Ok(())

@@ -144,74 +144,71 @@ fn launch(lab: &Lab) -> Result<()> {
     lab.launch_all(&[])?;
     let others = lab.hosts().len() - 1;
     let mut hosts = lab.hosts().iter();
-    hosts.try_for_each(|host| host.wait_connections(others, "established fastdp"))
+    hosts.try_for_each(|host| host.wait_connections(others, "established unencrypted fastdp"))
 }
 
 #[test]
 #[ignore = "needs root"]
 fn requests_for_a_known_address_are_not_flooded() {
-    Plan::mesh(3)
-        .without_keys()
-        .dual_stack()
-        .test("resolve", |lab: &Lab| {
-            launch(lab)?;
-            let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
-            let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
-            // The third host has no container, so it receives only requests that are flooded.
-            let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
-            for (target, [first_marker, second_marker], [answered, to_owner]) in [
-                (
-                    owner.ipv4.into(),
-                    [IpAddr::from([10, 2, 1, 98]), IpAddr::from([10, 2, 1, 99])],
-                    ["arp_answered", "arp_to_owner"],
-                ),
-                (
-                    owner.ipv6.into(),
-                    ["fd01::98".parse()?, "fd01::99".parse()?],
-                    ["ns_answered", "ns_to_owner"],
-                ),
-            ] {
-                requester.wait_pings(target)?;
-                // A request for an unknown address is always flooded and serves as a marker: reading up to it discards any
-                // earlier flooded request for `target`.
-                requests_up_to_marker(&requester, &bystander, first_marker)?;
+    Plan::mesh(3).trusted().dual_stack().test("resolve", |lab: &Lab| {
+        launch(lab)?;
+        let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+        let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
+        // The third host has no container, so it receives only requests that are flooded.
+        let bystander = Sender::open(lab.host(3)?.netns(), "vxlan-6784")?;
+        for (target, [first_marker, second_marker], [answered, to_owner]) in [
+            (
+                owner.ipv4.into(),
+                [IpAddr::from([10, 2, 1, 98]), IpAddr::from([10, 2, 1, 99])],
+                ["arp_answered", "arp_to_owner"],
+            ),
+            (
+                owner.ipv6.into(),
+                ["fd01::98".parse()?, "fd01::99".parse()?],
+                ["ns_answered", "ns_to_owner"],
+            ),
+        ] {
+            requester.wait_pings(target)?;
+            // A request for an unknown address is always flooded and serves as a marker: reading up to it discards any
+            // earlier flooded request for `target`.
+            requests_up_to_marker(&requester, &bystander, first_marker)?;
 
-                // Requests for a known address are answered locally or sent only to the owner's host.
-                let before = [
-                    read_counter(requester.host, answered)?,
-                    read_counter(requester.host, to_owner)?,
-                ];
-                for _ in 0..3 {
-                    requester.forget_neighbours()?;
-                    ensure!(requester.pings(target)?, "no answer from {target}");
-                }
-                let after = [
-                    read_counter(requester.host, answered)?,
-                    read_counter(requester.host, to_owner)?,
-                ];
-                ensure!(
-                    after[0] > before[0],
-                    "no request for {target} was answered locally"
-                );
-                let requests = after.iter().sum::<u64>() - before.iter().sum::<u64>();
-                ensure!(
-                    requests >= 3,
-                    "only {requests} of 3 requests for {target} were handled without flooding"
-                );
-
-                // Up to a second marker, the third host receives no request for `target`.
-                let received = requests_up_to_marker(&requester, &bystander, second_marker)?;
-                ensure!(!received.contains(&target), "another host was asked for {target}");
+            // Requests for a known address are answered locally or sent only to the owner's host.
+            let before = [
+                read_counter(requester.host, answered)?,
+                read_counter(requester.host, to_owner)?,
+            ];
+            for _ in 0..3 {
+                requester.forget_neighbours()?;
+                ensure!(requester.pings(target)?, "no answer from {target}");
             }
-            Ok(())
-        });
+            let after = [
+                read_counter(requester.host, answered)?,
+                read_counter(requester.host, to_owner)?,
+            ];
+            ensure!(
+                after[0] > before[0],
+                "no request for {target} was answered locally"
+            );
+            let requests = after.iter().sum::<u64>() - before.iter().sum::<u64>();
+            ensure!(
+                requests >= 3,
+                "only {requests} of 3 requests for {target} were handled without flooding"
+            );
+
+            // Up to a second marker, the third host receives no request for `target`.
+            let received = requests_up_to_marker(&requester, &bystander, second_marker)?;
+            ensure!(!received.contains(&target), "another host was asked for {target}");
+        }
+        Ok(())
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn an_address_that_moved_unnoticed_is_found() {
     Plan::mesh(3)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("resmoved", |lab: &Lab| {
             launch(lab)?;
@@ -257,53 +254,50 @@ fn an_address_that_moved_unnoticed_is_found() {
 #[test]
 #[ignore = "needs root"]
 fn duplicate_addresses_are_found_on_other_hosts() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .test("resdup", |lab: &Lab| {
-            launch(lab)?;
-            let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
-            let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
-            for target in [owner.ipv4.into(), owner.ipv6.into()] {
-                requester.wait_pings(target)?;
-            }
+    Plan::mesh(2).trusted().dual_stack().test("resdup", |lab: &Lab| {
+        launch(lab)?;
+        let requester = DualStack::new(lab.host(1)?, "asker", 1)?;
+        let owner = DualStack::new(lab.host(2)?, "owner", 2)?;
+        for target in [owner.ipv4.into(), owner.ipv6.into()] {
+            requester.wait_pings(target)?;
+        }
 
-            // IPv4: an ARP probe (sender address 0.0.0.0, RFC 5227) is answered.
-            let socket = Sender::open(requester.container.netns(), "ethwe")?;
-            let probe = packets::arp_request(socket.mac, Ipv4Addr::UNSPECIFIED, owner.ipv4);
-            socket.send(BROADCAST, &packets::tagged(&[], ARP, &probe))?;
-            // ARP operation 2 (reply), with the owner's address as the sender.
-            let is_answer = |frame: &[u8]| {
-                frame.get(20..22) == Some(&[0, 2]) && frame.get(28..32) == Some(&owner.ipv4.octets())
-            };
-            while !is_answer(&socket.receive()?) {}
+        // IPv4: an ARP probe (sender address 0.0.0.0, RFC 5227) is answered.
+        let socket = Sender::open(requester.container.netns(), "ethwe")?;
+        let probe = packets::arp_request(socket.mac, Ipv4Addr::UNSPECIFIED, owner.ipv4);
+        socket.send(BROADCAST, &packets::tagged(&[], ARP, &probe))?;
+        // ARP operation 2 (reply), with the owner's address as the sender.
+        let is_answer = |frame: &[u8]| {
+            frame.get(20..22) == Some(&[0, 2]) && frame.get(28..32) == Some(&owner.ipv4.octets())
+        };
+        while !is_answer(&socket.receive()?) {}
 
-            // IPv6: the kernel's duplicate address detection rejects the owner's address.
-            requester.allow(owner.ipv6)?;
-            wait_for("the duplicate to be found", LIMIT, || {
-                // The daemon may not have noticed yet that the address is allowed.
-                let taken = format!("{}/64", owner.ipv6);
-                let _ = requester.inside(&["address", "del", &taken, "dev", "ethwe"]);
-                requester.add(owner.ipv6, &[])?;
-                wait_for("the end of the detection", LIMIT, || {
-                    let shown = requester.inside(&["-6", "address", "show", "dev", "ethwe"])?;
-                    let line = shown
-                        .lines()
-                        .find(|line| line.contains(&taken))
-                        .context("the address is gone")?;
-                    let is_over = !line.contains(" tentative") || line.contains("dadfailed");
-                    Ok(is_over.then(|| line.contains("dadfailed")))
-                })
-                .map(|found| found.then_some(()))
+        // IPv6: the kernel's duplicate address detection rejects the owner's address.
+        requester.allow(owner.ipv6)?;
+        wait_for("the duplicate to be found", LIMIT, || {
+            // The daemon may not have noticed yet that the address is allowed.
+            let taken = format!("{}/64", owner.ipv6);
+            let _ = requester.inside(&["address", "del", &taken, "dev", "ethwe"]);
+            requester.add(owner.ipv6, &[])?;
+            wait_for("the end of the detection", LIMIT, || {
+                let shown = requester.inside(&["-6", "address", "show", "dev", "ethwe"])?;
+                let line = shown
+                    .lines()
+                    .find(|line| line.contains(&taken))
+                    .context("the address is gone")?;
+                let is_over = !line.contains(" tentative") || line.contains("dadfailed");
+                Ok(is_over.then(|| line.contains("dadfailed")))
             })
-        });
+            .map(|found| found.then_some(()))
+        })
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn forged_router_and_neighbour_advertisements_are_dropped() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("resforge", |lab: &Lab| {
             launch(lab)?;

@@ -178,7 +178,7 @@ fn simultaneous_launches_that_lose_change_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn sigterm_restarts_the_daemon_and_a_launch_after_stop_dials_only_its_peers() {
-    Plan::mesh(2).without_keys().test("restart-term", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("restart-term", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         // Only the first host dials.
         second.launch(&["--no-discovery"])?;
@@ -375,7 +375,7 @@ fn peers_survive_restarts_and_resume() {
 #[test]
 #[ignore = "needs root"]
 fn options_that_contradict_the_saved_addresses_are_refused() {
-    Plan::mesh(1).without_keys().test("contradiction", |lab| {
+    Plan::mesh(1).test("contradiction", |lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let (container, address) = host.attached("c1")?;

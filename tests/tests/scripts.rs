@@ -131,7 +131,7 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
 #[test]
 #[ignore = "needs root"]
 fn commands_find_the_daemon_without_options() {
-    Plan::mesh(1).without_keys().test("options", |lab: &Lab| {
+    Plan::mesh(1).test("options", |lab: &Lab| {
         let host = lab.host(1)?;
         let options = ["--weave-bridge", "wv", "--http-addr", "127.0.0.1:6785"];
         // A peer whose name cannot be resolved remains a target.
@@ -219,7 +219,7 @@ fn seen_address(from: &Container, to: &Container, address: Ipv4Addr) -> Result<S
 #[test]
 #[ignore = "needs root"]
 fn attach_bridge_joins_docker_bridges_of_two_hosts() {
-    Plan::mesh(2).without_keys().test("joined", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("joined", |lab: &Lab| {
         need("iptables")?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (one, one_at) = attach_to_docker_bridge(first, 1)?;

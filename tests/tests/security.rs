@@ -132,7 +132,7 @@ fn a_host_without_its_files_and_its_bridge_has_no_password() {
 #[test]
 #[ignore = "needs root"]
 fn members_of_the_group_weave_can_make_changes() {
-    Plan::mesh(1).without_keys().test("group", |lab: &Lab| {
+    Plan::mesh(1).test("group", |lab: &Lab| {
         need("curl")?;
         let host = lab.host(1)?;
         // Only the daemon sees the group.
@@ -167,7 +167,7 @@ fn members_of_the_group_weave_can_make_changes() {
 #[test]
 #[ignore = "needs root"]
 fn a_client_of_the_proxy_controls_the_daemon_through_a_container_in_the_network_of_the_host() {
-    Plan::mesh(1).without_keys().test("nethost", |lab: &Lab| {
+    Plan::mesh(1).test("nethost", |lab: &Lab| {
         let world = World::start(lab.host(1)?)?;
         world.launch(&[])?;
         let connect = [
@@ -187,7 +187,7 @@ fn a_client_of_the_proxy_controls_the_daemon_through_a_container_in_the_network_
 #[ignore = "needs root"]
 fn a_container_on_the_network_of_the_hosts_is_another_machine() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .underlay(Underlay::Ipv4)
         .test("macvlan", |lab: &Lab| {
             lab.launch_all(&[])?;
@@ -212,7 +212,7 @@ fn a_container_on_the_network_of_the_hosts_is_another_machine() {
 #[test]
 #[ignore = "needs root"]
 fn queries_of_a_container_for_local_names_are_not_limited() {
-    Plan::mesh(1).without_keys().test("queries", |lab: &Lab| {
+    Plan::mesh(1).test("queries", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let server: Ipv4Addr = host

@@ -60,7 +60,7 @@ fn launch_middle(lab: &Lab) -> Result<(&Host, &Host)> {
     near.enable_forwarding()?;
     far.launch(&[])?;
     near.launch(&[&far.address().to_string()])?;
-    near.wait_connections(1, "established fastdp")?;
+    near.wait_connections(1, "established unencrypted fastdp")?;
     Ok((near, far))
 }
 
@@ -68,7 +68,7 @@ fn launch_middle(lab: &Lab) -> Result<(&Host, &Host)> {
 #[ignore = "needs root"]
 fn export_balances_connections_and_avoids_targets_that_are_down() {
     Plan::line(3)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .test("export", |lab: &Lab| {
@@ -148,7 +148,7 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
 #[ignore = "needs root"]
 fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
     Plan::line(4)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .test("import", |lab: &Lab| {
@@ -224,7 +224,7 @@ fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
 #[ignore = "needs root"]
 fn names_outside_the_network_are_looked_up_again() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .test("lookup", |lab: &Lab| {
@@ -258,7 +258,7 @@ fn names_outside_the_network_are_looked_up_again() {
 #[ignore = "needs root"]
 fn exported_ports_and_flows_follow_an_address_to_another_host() {
     Plan::line(3)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .test("follow", |lab: &Lab| {
@@ -301,7 +301,7 @@ fn exported_ports_and_flows_follow_an_address_to_another_host() {
 #[ignore = "needs root"]
 fn mistakes_are_explained_and_forwarding_is_optional() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .test("relay", |lab: &Lab| {
@@ -363,7 +363,7 @@ fn mistakes_are_explained_and_forwarding_is_optional() {
 #[ignore = "needs root"]
 fn docker_containers_are_exported_by_name_and_see_their_clients() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .test("exportdocker", |lab: &Lab| {
@@ -402,7 +402,7 @@ fn docker_containers_are_exported_by_name_and_see_their_clients() {
 #[ignore = "needs root"]
 fn idle_connections_of_one_client_do_not_shut_a_relayed_service() {
     Plan::mesh(3)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("relayshare", |lab: &Lab| {
             let (host, greedy, other) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);

@@ -10,31 +10,26 @@ use weave_tests::endpoints::{
 };
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
-use weave_tests::sleeve::next_sender_id;
+use weave_tests::sleeve::{ENCRYPTED, OPEN, PASSWORD, UNENCRYPTED, cases, next_sender_id};
 use weave_tests::wiretap::secret_pings;
 
 /// Bytes that each TCP test sends.
 const TCP_BYTES: usize = 16 << 20;
-const PASSWORD: &str = "correct horse battery staple";
 
-fn plain_options() -> Options {
+fn on_sleeve() -> Options {
     Options::new().no_fastdp()
 }
 
-fn encrypted_options() -> Options {
-    plain_options().password(PASSWORD)
+fn with_password() -> Options {
+    on_sleeve().password(PASSWORD)
 }
-
-/// State in `status connections` of a connection on sleeve, without and with a password.
-const PLAIN: &str = "established sleeve";
-const ENCRYPTED: &str = "established encrypted sleeve";
 
 #[test]
 #[ignore = "needs root"]
 fn containers_reach_each_other_through_sleeve() {
     for (name, options, state) in [
-        ("sleeve", plain_options(), PLAIN),
-        ("sealed", encrypted_options(), ENCRYPTED),
+        ("sleeve", on_sleeve(), OPEN),
+        ("sealed", with_password(), ENCRYPTED),
     ] {
         Plan::mesh(2)
             .without_keys()
@@ -103,10 +98,9 @@ const PAYLOAD: &str = "weave-in-clear";
 #[test]
 #[ignore = "needs root"]
 fn only_the_control_connection_is_encrypted_in_trusted_subnets() {
-    let options = encrypted_options().trusted_subnets("172.30.0.0/16,2001:db8::/32");
     Plan::mesh(2)
-        .without_keys()
-        .options(options)
+        .trusted()
+        .options(on_sleeve())
         .test("trusted", |lab: &Lab| {
             let seen = capture_pings(lab, "established unencrypted")?;
             ensure!(seen.contains(PAYLOAD), "the payload was not captured: {seen}");
@@ -161,9 +155,9 @@ fn packets_are_encrypted_with_a_password() {
     // Without a password, the same capture must find the text.
     Plan::mesh(2)
         .without_keys()
-        .options(plain_options())
+        .options(on_sleeve())
         .test("in-clear", |lab: &Lab| {
-            let seen = capture_pings(lab, PLAIN)?;
+            let seen = capture_pings(lab, OPEN)?;
             ensure!(seen.contains(PAYLOAD), "the payload was not captured: {seen}");
             Ok(())
         });
@@ -175,10 +169,10 @@ fn both_peers_report_different_passwords() {
     let cases = [
         (
             "wrong-password",
-            encrypted_options(),
-            plain_options().password("Tr0ub4dor&3"),
+            with_password(),
+            on_sleeve().password("Tr0ub4dor&3"),
         ),
-        ("no-password", encrypted_options(), plain_options()),
+        ("no-password", with_password(), on_sleeve()),
     ];
     for (name, one, two) in cases {
         let plan = Plan::mesh(2)
@@ -215,25 +209,19 @@ fn both_peers_report_different_passwords() {
 #[test]
 #[ignore = "needs root"]
 fn sleeve_relays_packets_along_a_line() {
-    for (name, options, state) in [
-        ("sleeve-line", plain_options(), PLAIN),
-        ("sealed-line", encrypted_options(), ENCRYPTED),
-    ] {
-        Plan::line(3)
-            .without_keys()
-            .options(options)
-            .test(name, |lab: &Lab| {
-                lab.launch_all(&[])?;
-                let ends = attach_all(lab)?;
-                wait_all_pings(&ends)?;
-                for (number, count) in [(1, 1), (2, 2), (3, 1)] {
-                    lab.host(number)?.wait_connections(count, state)?;
-                }
-                let (first, last) = first_and_last(&ends)?;
-                bulk_tcp_both_ways(first, last, TCP_BYTES)?;
-                wait_large_ping(&first.container, last.ip)?;
-                wait_broadcast_answers(&ends, 0)
-            });
+    for (name, plan, state) in cases("sleeve-line", Plan::line(3)) {
+        plan.test(&name, |lab: &Lab| {
+            lab.launch_all(&[])?;
+            let ends = attach_all(lab)?;
+            wait_all_pings(&ends)?;
+            for (number, count) in [(1, 1), (2, 2), (3, 1)] {
+                lab.host(number)?.wait_connections(count, state)?;
+            }
+            let (first, last) = first_and_last(&ends)?;
+            bulk_tcp_both_ways(first, last, TCP_BYTES)?;
+            wait_large_ping(&first.container, last.ip)?;
+            wait_broadcast_answers(&ends, 0)
+        });
     }
 }
 
@@ -241,13 +229,13 @@ fn sleeve_relays_packets_along_a_line() {
 #[test]
 #[ignore = "needs root"]
 fn packets_are_relayed_between_the_fast_path_and_sleeve() {
-    Plan::line(3).without_keys().test("mixed-line", |lab: &Lab| {
+    Plan::line(3).trusted().test("mixed-line", |lab: &Lab| {
         let (first, middle, last) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let block = lab.block_vxlan(middle, last)?;
         lab.launch_all(&[])?;
-        first.wait_connection_to(middle, &["established fastdp"])?;
-        middle.wait_connection_to(last, &[PLAIN, "reason="])?;
-        last.wait_connection_to(middle, &[PLAIN, "reason="])?;
+        first.wait_connection_to(middle, &["established unencrypted fastdp"])?;
+        middle.wait_connection_to(last, &[UNENCRYPTED, "reason="])?;
+        last.wait_connection_to(middle, &[UNENCRYPTED, "reason="])?;
         let ends = attach_all(lab)?;
 
         // The first packet is sent between the ends, before any host has learnt a MAC address.
@@ -265,8 +253,8 @@ fn packets_are_relayed_between_the_fast_path_and_sleeve() {
 
         // The block was effective, and both links still use the same overlays.
         ensure!(block.dropped()? > 0, "the firewall dropped no VXLAN packets");
-        first.wait_connection_to(middle, &["established fastdp"])?;
-        middle.wait_connection_to(last, &[PLAIN])?;
+        first.wait_connection_to(middle, &["established unencrypted fastdp"])?;
+        middle.wait_connection_to(last, &[UNENCRYPTED])?;
         Ok(())
     });
 }
@@ -274,13 +262,13 @@ fn packets_are_relayed_between_the_fast_path_and_sleeve() {
 #[test]
 #[ignore = "needs root"]
 fn one_host_without_the_fast_path_is_reached_through_sleeve() {
-    let plan = Plan::mesh(3).without_keys().host_options(3, plain_options());
+    let plan = Plan::mesh(3).trusted().host_options(3, on_sleeve());
     plan.test("mixed-mesh", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second, third) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
-        first.wait_connection_to(second, &["established fastdp"])?;
+        first.wait_connection_to(second, &["established unencrypted fastdp"])?;
         for host in [first, second] {
-            host.wait_connection_to(third, &[PLAIN])?;
+            host.wait_connection_to(third, &[UNENCRYPTED])?;
         }
         let ends = attach_all(lab)?;
         // Before each ping, both containers forget the other's MAC address.
@@ -307,7 +295,7 @@ fn one_host_without_the_fast_path_is_reached_through_sleeve() {
 #[ignore = "needs root"]
 fn sleeve_is_used_without_permission_for_bpf() {
     let plan = Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .host_options(1, Options::new().without_bpf());
     plan.test("no-rights", |lab: &Lab| {
         prevent_open_vswitch(lab.host(1)?)?;
@@ -315,7 +303,7 @@ fn sleeve_is_used_without_permission_for_bpf() {
         let ends = attach_all(lab)?;
         wait_all_pings(&ends)?;
         for host in lab.hosts() {
-            host.wait_connections(1, PLAIN)?;
+            host.wait_connections(1, UNENCRYPTED)?;
         }
         let (one, two) = first_and_last(&ends)?;
         bulk_tcp_both_ways(one, two, TCP_BYTES)?;
@@ -380,13 +368,13 @@ fn port_is_free(host: &Host) -> Result<()> {
 #[ignore = "needs root"]
 fn stop_and_reset_remove_the_tap_device_and_close_the_port() {
     Plan::mesh(2)
-        .without_keys()
-        .options(plain_options())
+        .trusted()
+        .options(on_sleeve())
         .test("sleeve-stop", |lab: &Lab| {
             let host = lab.host(1)?;
             for command in ["stop", "reset"] {
                 lab.launch_all(&[])?;
-                host.wait_connections(1, PLAIN)?;
+                host.wait_connections(1, UNENCRYPTED)?;
                 ensure!(has_tap(host)?, "the TAP device is missing while the daemon runs");
                 ensure!(
                     port_is_free(host).is_err(),
@@ -426,12 +414,9 @@ fn the_password_appears_in_no_output_file_or_command_line() {
         .without_keys()
         .host_options(
             1,
-            plain_options()
-                .arg("--log-level=debug")
-                .arg("--password")
-                .arg(SECRET),
+            on_sleeve().arg("--log-level=debug").arg("--password").arg(SECRET),
         )
-        .host_options(2, plain_options().arg("--log-level=debug").password(SECRET));
+        .host_options(2, on_sleeve().arg("--log-level=debug").password(SECRET));
     plan.test("secrets", |lab: &Lab| {
         let (first, second, third) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let target = first.address().to_string();

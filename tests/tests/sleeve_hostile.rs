@@ -7,10 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use weave_tests::endpoints::{Endpoint, connection_address};
 use weave_tests::lab::firewall::SLEEVE_PORT;
-use weave_tests::lab::{Host, Lab, Plan, netns};
+use weave_tests::lab::{Host, Lab, Options, Plan, netns};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::random::Random;
-use weave_tests::sleeve::{ENCRYPTED, cases, next_sender_id};
+use weave_tests::sleeve::{ENCRYPTED, OPEN, PASSWORD, next_sender_id};
 use weave_tests::traffic::{Stream, bulk_tcp};
 use weave_tests::wiretap::secret_pings;
 
@@ -73,6 +73,15 @@ fn random_packet(random: &mut Random, from: &[u8], to: &[u8]) -> Vec<u8> {
         }
     }
     packet
+}
+
+/// Returns an open cluster and one with a password: name of the lab, options, and state in `status connections`.
+fn cases(name: &str) -> [(String, Options, &'static str); 2] {
+    let open = Options::new().no_fastdp();
+    [
+        (name.to_owned(), open.clone(), OPEN),
+        (format!("{name}-sealed"), open.password(PASSWORD), ENCRYPTED),
+    ]
 }
 
 #[test]

@@ -17,8 +17,8 @@ use weave_tests::process::{self, LIMIT};
 use weave_tests::traffic::Stream;
 
 const PING_INTERVAL: Duration = Duration::from_millis(20);
-const FAST: &str = "established fastdp";
-const SLEEVE: &str = "established sleeve";
+const FAST: &str = "established unencrypted fastdp";
+const SLEEVE: &str = "established unencrypted sleeve";
 
 /// Launches two hosts and calls `block` while a container on the first host sends pings and a TCP stream to one on the
 /// second. Checks that traffic moves to sleeve, and back after the block is lifted. If `both_switch` is set, the second
@@ -123,30 +123,15 @@ fn check_switch(
 #[test]
 #[ignore = "needs root"]
 fn traffic_moves_to_sleeve_and_back() {
-    Plan::mesh(2).without_keys().test("blocked", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("blocked", |lab: &Lab| {
         check_switch(lab, (FAST, SLEEVE), true, |a, b| lab.block_vxlan(a, b))
     });
 }
 
 #[test]
 #[ignore = "needs root"]
-fn traffic_moves_to_sleeve_and_back_in_trusted_subnets() {
-    let options = Options::new()
-        .password("correct horse battery staple")
-        .trusted_subnets("172.30.0.0/16,2001:db8::/32");
-    Plan::mesh(2)
-        .without_keys()
-        .options(options)
-        .test("blocked-trusted", |lab: &Lab| {
-            let states = ("established unencrypted fastdp", "established unencrypted sleeve");
-            check_switch(lab, states, true, |a, b| lab.block_vxlan(a, b))
-        });
-}
-
-#[test]
-#[ignore = "needs root"]
 fn traffic_moves_to_sleeve_if_one_direction_is_blocked() {
-    Plan::mesh(2).without_keys().test("blocked-there", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("blocked-there", |lab: &Lab| {
         check_switch(lab, (FAST, SLEEVE), false, |a, b| {
             lab.block_one_way(a, b, VXLAN_PORT)
         })
@@ -180,7 +165,7 @@ fn connections_are_encrypted_unless_both_peers_trust_the_subnet() {
 #[test]
 #[ignore = "needs root"]
 fn a_tcp_transfer_survives_the_change_of_the_overlay() {
-    Plan::mesh(2).without_keys().test("blocked-bulk", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("blocked-bulk", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ends = attach_all(lab)?;
@@ -215,7 +200,7 @@ fn a_tcp_transfer_survives_the_change_of_the_overlay() {
 #[test]
 #[ignore = "needs root"]
 fn the_daemon_still_receives_heartbeats_after_a_burst() {
-    Plan::mesh(2).without_keys().test("deaf", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("deaf", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         second.wait_connection_to(first, &[FAST])?;
@@ -253,7 +238,7 @@ fn the_daemon_still_receives_heartbeats_after_a_burst() {
 #[test]
 #[ignore = "needs root"]
 fn the_connection_recovers_after_both_overlays_were_blocked() {
-    Plan::mesh(2).without_keys().test("blocked-both", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("blocked-both", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ends = attach_all(lab)?;

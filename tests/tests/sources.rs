@@ -106,7 +106,7 @@ fn keepalived_fails_over_between_two_hosts() {
 #[test]
 #[ignore = "needs root"]
 fn a_network_includes_no_address_of_another_container() {
-    Plan::mesh(2).without_keys().dual_stack().test("given", |lab: &Lab| {
+    Plan::mesh(2).trusted().dual_stack().test("given", |lab: &Lab| {
         let (one, two) = (lab.host(1)?, lab.host(2)?);
         lab.launch_all(&["--ipv6"])?;
         let (server, to) = one.attached("server")?;

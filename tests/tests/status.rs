@@ -55,7 +55,7 @@ fn json(host: &Host, page: &[&str]) -> Result<Value> {
 #[ignore = "needs root"]
 fn status_pages_json_metrics_and_watch() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("status-pages", |lab: &Lab| {
             let [first, second] = lab.hosts() else {
@@ -68,7 +68,7 @@ fn status_pages_json_metrics_and_watch() {
             first.launch(&["--http-addr", &both, "--metrics-addr", &metrics])?;
             let address = first.address().to_string();
             second.launch(&[&address])?;
-            first.wait_connections(1, "established fastdp")?;
+            first.wait_connections(1, "established unencrypted fastdp")?;
 
             check_text_against_report(first, second)?;
 
@@ -310,7 +310,7 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
     };
     let address_of = |cidr: &str| weave_types::address::parse(cidr).map(|cidr| cidr.ip());
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(underlay)
         .without_firewall()
@@ -396,7 +396,7 @@ fn check_api_access(underlay: Underlay, any: &str, [exposed, foreign, near1, nea
 fn the_http_api_answers_only_the_host_by_default() {
     // A firewall would hide the difference, because other hosts would get no response in any case.
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .without_firewall()
         .test("status-loopback", |lab: &Lab| {

@@ -16,20 +16,20 @@ fn start_ping(from: &Container, to: Ipv4Addr) -> Result<Background> {
 /// Waits until both hosts use the fast path. A new connection may begin on sleeve, whose traffic stops when the daemon
 /// ends.
 fn wait_fast_path(first: &Host, second: &Host) -> Result<()> {
-    first.wait_connections(1, "established fastdp")?;
-    second.wait_connections(1, "established fastdp")
+    first.wait_connections(1, "established unencrypted fastdp")?;
+    second.wait_connections(1, "established unencrypted fastdp")
 }
 
 #[test]
 #[ignore = "needs root"]
 fn killed_daemons_lose_no_packets_and_are_replaced() {
-    Plan::mesh(2).without_keys().test("killed", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("killed", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ((one, _), (two, address)) = (first.attached("c1")?, second.attached("c2")?);
         one.wait_ping(address)?;
-        first.wait_connections(1, "established fastdp")?;
-        second.wait_connections(1, "established fastdp")?;
+        first.wait_connections(1, "established unencrypted fastdp")?;
+        second.wait_connections(1, "established unencrypted fastdp")?;
 
         // Pings and a TCP stream continue while both daemons are dead.
         let ping = start_ping(&one, address)?;
@@ -43,8 +43,8 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
         // New daemons take over without losing a packet.
         first.launch(&[])?;
         second.launch(&[&first.address().to_string()])?;
-        first.wait_connections(1, "established fastdp")?;
-        second.wait_connections(1, "established fastdp")?;
+        first.wait_connections(1, "established unencrypted fastdp")?;
+        second.wait_connections(1, "established unencrypted fastdp")?;
         wait_answers(&ping, 20).context("traffic stopped after the daemons were launched")?;
         stream
             .wait_more(100)
@@ -64,13 +64,14 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
 #[test]
 #[ignore = "needs root"]
 fn packets_are_relayed_by_a_host_whose_daemon_was_killed() {
-    Plan::line(3).without_keys().test("killed-relay", |lab: &Lab| {
+    Plan::line(3).trusted().test("killed-relay", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (one, _) = lab.host(1)?.attached("c1")?;
         let (_, address) = lab.host(3)?.attached("c3")?;
         one.wait_ping(address)?;
         for (number, count) in [(1, 1), (2, 2), (3, 1)] {
-            lab.host(number)?.wait_connections(count, "established fastdp")?;
+            lab.host(number)?
+                .wait_connections(count, "established unencrypted fastdp")?;
         }
         let ping = start_ping(&one, address)?;
         wait_answers(&ping, 10)?;
@@ -93,12 +94,12 @@ fn name_line(host: &Host) -> Result<String> {
 #[test]
 #[ignore = "needs root"]
 fn stop_and_launch_keep_name_addresses_and_containers() {
-    Plan::mesh(2).without_keys().test("stop", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("stop", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ((one, own), (_, address)) = (first.attached("c1")?, second.attached("c2")?);
         one.wait_ping(address)?;
-        first.wait_connections(1, "established fastdp")?;
+        first.wait_connections(1, "established unencrypted fastdp")?;
         let before = name_line(first)?;
 
         first.weave(&["stop"])?.ok()?;
@@ -131,7 +132,7 @@ fn stop_and_launch_keep_name_addresses_and_containers() {
 #[test]
 #[ignore = "needs root"]
 fn reset_restores_the_state_of_the_host() {
-    Plan::mesh(2).without_keys().test("reset", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("reset", |lab: &Lab| {
         let host = lab.host(1)?;
         let links = ["ip", "-br", "link"];
         let rules = ["nft", "--stateless", "list", "ruleset"];
@@ -201,7 +202,7 @@ fn reset_restores_the_state_of_the_host() {
 #[test]
 #[ignore = "needs root"]
 fn launch_after_reset_starts_with_an_empty_state() {
-    Plan::mesh(1).without_keys().test("relaunch", |lab: &Lab| {
+    Plan::mesh(1).test("relaunch", |lab: &Lab| {
         let host = lab.host(1)?;
         for container in ["c1", "c2"] {
             host.launch(&[])?;
@@ -219,7 +220,7 @@ fn launch_after_reset_starts_with_an_empty_state() {
 #[test]
 #[ignore = "needs root"]
 fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
-    Plan::mesh(1).without_keys().test("foreground", |lab: &Lab| {
+    Plan::mesh(1).test("foreground", |lab: &Lab| {
         use std::os::unix::net::UnixDatagram;
         let host = lab.host(1)?;
         let path = host.run_dir().join("../notify");
@@ -250,7 +251,7 @@ fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
 #[test]
 #[ignore = "needs root"]
 fn the_fast_path_works_without_tcx() {
-    Plan::mesh(2).without_keys().test("clsact", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("clsact", |lab: &Lab| {
         let launch_without_tcx = |host: &Host, peers: &[&str]| -> Result<()> {
             let (peer, nick) = (host.peer_name(), host.name());
             let mut words = vec![
@@ -310,7 +311,7 @@ fn the_fast_path_works_without_tcx() {
 #[test]
 #[ignore = "needs root"]
 fn an_upgrade_loses_no_packets() {
-    Plan::mesh(2).without_keys().test("upgrade", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("upgrade", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let ((one, _), (_, target)) = (first.attached("c1")?, second.attached("c2")?);
@@ -324,7 +325,7 @@ fn an_upgrade_loses_no_packets() {
             host.launch(&[&first.address().to_string()])?;
             wait_answers(&ping, 10).context("traffic stopped after the BPF programs were replaced")?;
         }
-        first.wait_connections(1, "established fastdp")?;
+        first.wait_connections(1, "established unencrypted fastdp")?;
         check_no_loss(ping)
     });
 }

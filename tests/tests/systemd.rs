@@ -292,7 +292,9 @@ fn docker_starts_although_weave_cannot() {
         // Once weave runs, it starts the containers that Docker has given up on. A hung standby process doesn't prevent that.
         systemd.sh("kill -STOP $(cat /run/weave/weave-standby.pid); cd /var/lib/weave; mv backup weave.redb")?;
         wait_for("all containers to run", LIMIT, || {
-            Ok((running()? == "bridge kept sidecar weave\n").then_some(()))
+            let errors = "docker ps --all --quiet | xargs docker inspect --format '{{.Name}}: {{.State.Status}} {{.State.Error}}'";
+            ensure!(running()? == "bridge kept sidecar weave\n", "{}", systemd.sh(errors)?);
+            Ok(Some(()))
         })?;
         systemd.sh("docker rm --force kept stopped")?;
 

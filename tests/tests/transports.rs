@@ -10,7 +10,6 @@ use rand::{RngExt, SeedableRng};
 use weave_tests::endpoints::{Endpoint, attach_all, first_and_last, wait_answers};
 use weave_tests::lab::{Host, Lab, Link, MtuLimit, Nat, Options, Place, Plan, Wiring};
 use weave_tests::process::{Background, LIMIT, wait_for};
-use weave_tests::sleeve::PASSWORD;
 use weave_tests::wiretap::{Wiretap, secret_pings};
 
 const BROKEN: &str = "no overlay works";
@@ -52,15 +51,15 @@ fn wait_doctor(host: &Host, part: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn the_firewall_of_either_host_is_obeyed() {
-    Plan::mesh(2).without_keys().test("own-firewall", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("own-firewall", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let incoming = second.drop_incoming("udp dport 6784")?;
         let (_one, _two, pings) = launch(lab)?;
-        first.wait_connection_to(second, &["established sleeve"])?;
+        first.wait_connection_to(second, &["established unencrypted sleeve"])?;
         incoming.unblock()?;
         wait_transport(first, "bypass")?;
         let _outgoing = first.drop_outgoing("udp dport 6784")?;
-        second.wait_connection_to(first, &["established sleeve"])?;
+        second.wait_connection_to(first, &["established unencrypted sleeve"])?;
         wait_answers(&pings, 5)?;
 
         let _streams = lab.block_streams()?;
@@ -68,7 +67,7 @@ fn the_firewall_of_either_host_is_obeyed() {
         first.wait_connection_to(second, &["pending", BROKEN])?;
         wait_doctor(first, BROKEN)?;
         sleeve.unblock()?;
-        first.wait_connection_to(second, &["established sleeve"])?;
+        first.wait_connection_to(second, &["established unencrypted sleeve"])?;
         wait_answers(&pings, 5)
     });
 }
@@ -76,7 +75,7 @@ fn the_firewall_of_either_host_is_obeyed() {
 #[test]
 #[ignore = "needs root"]
 fn rules_for_the_source_address_select_the_uplink() {
-    Plan::mesh(2).without_keys().test("uplinks", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("uplinks", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let _site = lab.site(&[first], Wiring::default().two_uplinks())?;
         let (_one, _two, pings) = launch(lab)?;
@@ -85,11 +84,11 @@ fn rules_for_the_source_address_select_the_uplink() {
 
         let local = first.address();
         first.sh("ip rule add pref 7 not fwmark 1/1 lookup 2; ip rule add pref 8 fwmark 2/2 lookup main")?;
-        first.wait_connection_to(second, &["established fastdp", "fwmark 0x3 by eth2"])?;
+        first.wait_connection_to(second, &["established unencrypted fastdp", "fwmark 0x3 by eth2"])?;
         first.sh("ip rule del pref 8; ip rule del pref 7; ip rule add pref 8 tos 0x10 lookup main")?;
-        first.wait_connection_to(second, &["established fastdp", "tos 0x10 by eth2"])?;
+        first.wait_connection_to(second, &["established unencrypted fastdp", "tos 0x10 by eth2"])?;
         first.sh("ip rule del pref 8; ip rule add pref 9 fwmark 7 lookup main")?;
-        first.wait_connection_to(second, &["established fastdp", "fwmark 0x7 by eth2"])?;
+        first.wait_connection_to(second, &["established unencrypted fastdp", "fwmark 0x7 by eth2"])?;
         wait_answers(&pings, 5)?;
         first.sh(&format!(
             "ip rule del pref 9; ip rule add pref 9 from {local} fwmark 7 lookup 2"
@@ -101,7 +100,7 @@ fn rules_for_the_source_address_select_the_uplink() {
 #[test]
 #[ignore = "needs root"]
 fn the_stack_is_used_if_only_its_packets_arrive() {
-    Plan::mesh(2).without_keys().dual_stack().test("translated", |lab: &Lab| {
+    Plan::mesh(2).trusted().dual_stack().test("translated", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (_one, _two, pings) = launch(lab)?;
         wait_transport(first, "bypass")?;
@@ -115,13 +114,13 @@ fn the_stack_is_used_if_only_its_packets_arrive() {
             "nft 'table netdev net {{ chain in {{ type filter hook ingress device eth0 priority 0;
                  {ip} saddr {address} udp dport 6784 {ip} dscp != cs1 drop; }}; }}'"
         ))?;
-        first.wait_connection_to(second, &["established fastdp", "do not reach the peer"])?;
+        first.wait_connection_to(second, &["established unencrypted fastdp", "do not reach the peer"])?;
         wait_answers(&pings, 5)?;
         wait_transport(second, "bypass")?;
         second.sh("nft delete table netdev net")?;
         wait_transport(first, "bypass")?;
         first.weave(&["options", "set", "--no-stack-bypass"])?.ok()?;
-        first.wait_connection_to(second, &["established fastdp", "--no-stack-bypass"])?;
+        first.wait_connection_to(second, &["established unencrypted fastdp", "--no-stack-bypass"])?;
         wait_answers(&pings, 5)
     });
 }
@@ -141,7 +140,7 @@ fn policies(host: &Host, other: &Host, packets: &str) -> String {
 #[test]
 #[ignore = "needs root"]
 fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
-    Plan::mesh(2).without_keys().test("policy", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("policy", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (_one, _two, pings) = launch(lab)?;
         second.sh(&policies(second, first, "proto udp dport 53"))?;
@@ -149,7 +148,7 @@ fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
         wait_transport(second, "bypass")?;
         // A policy for marked packets may or may not apply.
         second.sh(&policies(second, first, "mark 9"))?;
-        second.wait_connection_to(first, &["established fastdp", "IPsec policy"])?;
+        second.wait_connection_to(first, &["established unencrypted fastdp", "IPsec policy"])?;
         let decapsulated = || {
             Ok::<_, anyhow::Error>(
                 second
@@ -167,7 +166,7 @@ fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
             Ok((decapsulated()? == before).then_some(()))
         })?;
         second.sh(&policies(second, first, "proto udp dport 6784"))?;
-        first.wait_connection_to(second, &["established sleeve"])?;
+        first.wait_connection_to(second, &["established unencrypted sleeve"])?;
         second.sh("ip xfrm policy flush")?;
         wait_transport(second, "bypass")
     });
@@ -176,7 +175,7 @@ fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
 #[test]
 #[ignore = "needs root, ESP"]
 fn the_ipsec_of_the_hosts_protects_containers() {
-    Plan::mesh(2).without_keys().without_firewall().test("own-ipsec", |lab: &Lab| {
+    Plan::mesh(2).trusted().without_firewall().test("own-ipsec", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         for (host, other) in [(first, second), (second, first)] {
             for (from, to, spi) in [(first.address(), second.address(), 257), (second.address(), first.address(), 258)] {
@@ -188,7 +187,7 @@ fn the_ipsec_of_the_hosts_protects_containers() {
         let wiretap = Wiretap::start(lab, second)?;
         let (_one, _two, pings) = launch(lab)?;
         for (host, other) in [(first, second), (second, first)] {
-            host.wait_connection_to(other, &["established fastdp", "IPsec policy"])?;
+            host.wait_connection_to(other, &["established unencrypted fastdp", "IPsec policy"])?;
         }
         wait_answers(&pings, 20)?;
         wiretap.check_encrypted()
@@ -199,7 +198,7 @@ fn the_ipsec_of_the_hosts_protects_containers() {
 #[ignore = "needs root"]
 fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .options(Options::new().no_fastdp())
         .test("no-path", |lab: &Lab| {
             let (first, second) = (lab.host(1)?, lab.host(2)?);
@@ -208,8 +207,8 @@ fn a_host_without_the_fast_path_notices_that_sleeve_fails() {
             first.wait_connection_to(second, &["pending", BROKEN])?;
             second.wait_connection_to(first, &["pending", BROKEN, "probes get through on no path"])?;
             block.unblock()?;
-            second.wait_connection_to(first, &["established sleeve"])?;
-            first.wait_connection_to(second, &["established sleeve"])?;
+            second.wait_connection_to(first, &["established unencrypted sleeve"])?;
+            first.wait_connection_to(second, &["established unencrypted sleeve"])?;
             wait_answers(&pings, 5)
         });
 }
@@ -254,7 +253,7 @@ fn wait_reached(what: &str, limit: Duration, one: &Endpoint, two: &Endpoint) -> 
 #[ignore = "needs root"]
 fn containers_reach_each_other_on_every_underlay() {
     let (seed, limit) = seed_and_limit();
-    Plan::mesh(2).without_keys().test("underlays", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("underlays", |lab: &Lab| {
         let (outside, inside) = (lab.host(1)?, lab.host(2)?);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut site = lab.site(&[inside], Wiring::default())?;
@@ -306,9 +305,7 @@ fn containers_reach_each_other_on_every_underlay() {
 fn containers_reach_each_other_on_every_underlay_with_nat() {
     use Place::{Bare, Filtering, NoUdp, PortChanging, Public, TwoRouters};
     let (seed, limit) = seed_and_limit();
-    let plan = Plan::mesh(3)
-        .without_keys()
-        .options(Options::new().password(PASSWORD));
+    let plan = Plan::mesh(3);
     plan.test("underlays-nat", |lab: &Lab| {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut places = [Public, Filtering, if rng.random() { TwoRouters } else { Bare }];

@@ -182,7 +182,7 @@ fn request_as(host: &Host, user: &str, request: &str) -> Result<String> {
 #[test]
 #[ignore = "needs root"]
 fn unprivileged_users_can_only_read_the_status() {
-    Plan::mesh(1).without_keys().test("users", |lab: &Lab| {
+    Plan::mesh(1).test("users", |lab: &Lab| {
         let host = lab.host(1)?;
         host.launch(&[])?;
         let connect = "POST /connect?peer=172.30.0.77";
@@ -251,7 +251,7 @@ while True:
 #[test]
 #[ignore = "needs root"]
 fn a_local_user_neither_poses_as_the_daemon_nor_keeps_it_from_starting() {
-    Plan::mesh(2).without_keys().test("squatter", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("squatter", |lab: &Lab| {
         let (host, other) = (lab.host(1)?, lab.host(2)?);
         weave_tests::engine::need("python3")?;
         fs::write(host.run_dir().join("weave.lock"), "")?;

@@ -10,15 +10,15 @@ use weave_tests::endpoints::{
 use weave_tests::lab::{Lab, Plan, Underlay, netns};
 
 const BULK: usize = 8 << 20;
-const FAST: &str = "established fastdp";
-const SLEEVE: &str = "established sleeve";
+const FAST: &str = "established unencrypted fastdp";
+const SLEEVE: &str = "established unencrypted sleeve";
 
 /// The second host has two interfaces, so that only the zone identifies the link of a link-local address.
 #[test]
 #[ignore = "needs root"]
 fn hosts_connect_by_link_local_addresses() {
     Plan::line(3)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Ipv4)
         .test("link-local", |lab: &Lab| {
@@ -54,7 +54,7 @@ fn hosts_connect_by_link_local_addresses() {
 #[ignore = "needs root"]
 fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
     let plan = Plan::mesh(3)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Ipv4)
         .host_underlay(2, Underlay::Both)
@@ -89,7 +89,7 @@ fn hosts_with_ipv4_and_hosts_with_ipv6_are_joined() {
 #[test]
 #[ignore = "needs root"]
 fn a_dual_stack_peer_name_falls_back_from_ipv6_to_ipv4() {
-    let plan = Plan::mesh(2).without_keys().dual_stack().underlay(Underlay::Both);
+    let plan = Plan::mesh(2).trusted().dual_stack().underlay(Underlay::Both);
     plan.test("names", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         let (ipv4, ipv6) = (second.ipv4()?, second.ipv6()?);
@@ -128,7 +128,7 @@ fn a_dual_stack_peer_name_falls_back_from_ipv6_to_ipv4() {
 #[ignore = "needs root"]
 fn hosts_find_each_other_over_ipv6() {
     Plan::mesh(4)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Ipv6)
         .test("ipv6-discovery", |lab: &Lab| {
@@ -145,7 +145,7 @@ fn hosts_find_each_other_over_ipv6() {
 #[ignore = "needs root"]
 fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Ipv6)
         .test("ipv6-lowmtu", |lab: &Lab| {
@@ -153,8 +153,8 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu_over_ipv6() {
             lab.launch_all(&[])?;
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
-            // 1416 = 1500 - 50 (VXLAN over IPv4) - 34 (ESP), the default overlay MTU.
-            first.wait_connection_to(second, &[FAST, "mtu=1416"])?;
+            // 1412 = 1500 - 50 (VXLAN over IPv4) - 34 (ESP), the default overlay MTU.
+            first.wait_connection_to(second, &[FAST, "mtu=1412"])?;
 
             // Both hosts detect a smaller path MTU and stay on the fast path: 1330 = 1400 - 70 (VXLAN over IPv6).
             let (one, two) = first_and_last(&ends)?;

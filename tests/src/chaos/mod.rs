@@ -116,7 +116,7 @@ impl fmt::Display for Summary {
 impl Chaos {
     /// Returns the lab's configuration.
     pub fn plan(&self) -> Plan {
-        Plan::mesh(self.hosts).without_keys().dual_stack()
+        Plan::mesh(self.hosts).trusted().dual_stack()
     }
 
     /// Runs the test in a new lab of [`Chaos::plan`].

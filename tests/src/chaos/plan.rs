@@ -135,6 +135,9 @@ impl fmt::Display for Action {
     }
 }
 
+/// Index of the admin. It has all faults but those that would lose its key.
+const ADMIN: usize = 0;
+
 /// Actions of each step.
 pub type Steps = Vec<Vec<Action>>;
 
@@ -280,16 +283,19 @@ impl Planner {
                 Some(Action::Block { a, b, one_way })
             }
             60..68
-                if self.membership_change_until < self.step
+                if host != ADMIN
+                    && self.membership_change_until < self.step
                     && self.partitioned_until < self.step
                     && self.all_free()
                     && self.step + 8 < self.last =>
             {
                 let leaves = self.random.chance(50);
-                let by = (host + 1) % self.hosts;
                 let back = self.step + 6;
                 if !leaves {
-                    let remove = Action::Remove { by, gone: host };
+                    let remove = Action::Remove {
+                        by: ADMIN,
+                        gone: host,
+                    };
                     self.ends.entry(self.step + 3).or_default().push(remove);
                 }
                 self.ends.entry(back).or_default().push(Action::Join(host));

@@ -32,6 +32,8 @@ pub struct Host {
     underlay: Underlay,
     /// Key and roster with which [`Host::launch`] starts the host if it has none.
     credentials: Option<Credentials>,
+    /// Peer that [`Host::launch`] names besides those of the test.
+    peer: Option<IpAddr>,
 }
 
 impl Host {
@@ -53,11 +55,17 @@ impl Host {
             options,
             underlay: Underlay::default(),
             credentials: None,
+            peer: None,
         })
     }
 
     pub(super) fn set_credentials(&mut self, credentials: Credentials) {
         self.credentials = Some(credentials);
+    }
+
+    /// Adds a peer to each later launch.
+    pub(super) fn set_peer(&mut self, address: IpAddr) {
+        self.peer = Some(address);
     }
 
     /// Sets the kind of addresses for segments that are connected later.
@@ -386,7 +394,10 @@ impl Host {
     }
 
     /// Runs `weave-ctl launch` like [`Host::launch`], but through `command`.
-    pub(crate) fn launch_with(&self, mut command: Command, args: &[&str]) -> Result<()> {
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub fn launch_with(&self, mut command: Command, args: &[&str]) -> Result<()> {
         let key_file = self.data_dir().join("weave-credentials.json");
         if let Some(credentials) = &self.credentials
             && !key_file.exists()
@@ -397,7 +408,8 @@ impl Host {
         let (peer, nick) = (self.peer_name(), self.name());
         command.args(["launch", "--no-restart", "--name", &peer, "--nickname", &nick]);
         self.options.apply(&mut command);
-        process::run(command.args(args), LIMIT)?.ok().map(drop)
+        command.args(args).args(self.peer.map(|peer| peer.to_string()));
+        process::run(&mut command, LIMIT)?.ok().map(drop)
     }
 
     /// Returns the line of `status connections` about another host, with single spaces between its columns; `None` if

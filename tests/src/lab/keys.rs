@@ -5,9 +5,11 @@ use weave_membership::roster::{Applicant, Credentials, Purpose, Roster, SecretKe
 
 use super::Host;
 
-/// Gives each host the credentials that it would have after `init` on the first host and `join` on all others.
-pub(super) fn issue(hosts: &mut [Host]) -> Result<()> {
-    let Some((admin, members)) = hosts.split_first_mut() else {
+/// Gives each host the credentials that it would have after `init` on the host with the number `admin`, and `join` on all
+/// others.
+pub(super) fn issue(hosts: &mut [Host], admin: u8) -> Result<()> {
+    let (mut admins, members): (Vec<_>, Vec<_>) = hosts.iter_mut().partition(|host| host.number() == admin);
+    let Some(admin) = admins.pop() else {
         return Ok(());
     };
     let admin_key = SecretKey::generate();

@@ -43,8 +43,13 @@ use serde::{Deserialize, Serialize};
 pub use site::{Link, MtuLimit, Nat, Site, Wiring};
 pub use underlay::Underlay;
 
-/// Configuration of a lab. By default its hosts run weave as `init` and `join` set it up: with host keys, and with only
-/// IPv4 for containers.
+/// Subnets of all addresses that hosts have between them.
+pub const UNDERLAY_SUBNETS: &str = "172.30.0.0/16,2001:db8::/32,fe80::/10";
+/// Option that `init` sets and its tokens carry. It leaves addresses for named networks.
+const DEFAULT_SUBNET_OF_INIT: &str = "--ipalloc-default-subnet=10.32.0.0/13";
+
+/// Configuration of a lab. By default its hosts run weave as `init` and `join` set it up: the first is the admin, the others
+/// are members, traffic is encrypted, and containers have only IPv4.
 #[derive(Debug, Clone)]
 pub struct Plan {
     hosts: u8,
@@ -53,6 +58,9 @@ pub struct Plan {
     binary: Option<PathBuf>,
     has_firewall: bool,
     has_keys: bool,
+    is_trusted: bool,
+    /// Whether the admin is the last host instead of the first, and is launched with the lab.
+    has_running_admin: bool,
     is_dual_stack: bool,
     default_options: Options,
     options_by_host: Vec<(u8, Options)>,
@@ -70,11 +78,22 @@ impl Plan {
             binary: None,
             has_firewall: true,
             has_keys: true,
+            is_trusted: false,
+            has_running_admin: false,
             is_dual_stack: false,
             default_options: Options::new(),
             options_by_host: Vec::new(),
             underlay: Underlay::from_env(),
             other_underlays: Vec::new(),
+        }
+    }
+
+    /// Returns a configuration like [`Plan::mesh`] whose `members` first hosts are members. One more host is their admin. It is
+    /// running already, and is their peer at each launch. The cluster has room for named networks, as after `init`.
+    pub fn members(members: u8) -> Self {
+        Self {
+            has_running_admin: true,
+            ..Self::mesh(members + 1)
         }
     }
 
@@ -125,8 +144,17 @@ impl Plan {
         }
     }
 
-    /// Launches without host keys, as Weave Net does: with a password if one is given, otherwise unencrypted. Tests of the
-    /// fast path need this, because encrypted traffic takes it only on kernels with ESP.
+    /// Launches with `--trusted-subnets` for the whole underlay. Tests of the fast path need this, because encrypted traffic
+    /// takes it only on kernels with ESP.
+    pub fn trusted(self) -> Self {
+        Self {
+            is_trusted: true,
+            ..self
+        }
+    }
+
+    /// Launches without host keys, as Weave Net does: with a password if one is given, otherwise as an open cluster. This is
+    /// only for tests of passwords, open clusters, Weave Net and Kubernetes nodes.
     pub fn without_keys(self) -> Self {
         Self {
             has_keys: false,
@@ -178,6 +206,8 @@ pub struct Lab {
     prefix: String,
     keep: bool,
     hosts: Vec<Host>,
+    /// Number of the host that is the admin, if the hosts have keys.
+    admin: u8,
 }
 
 impl Lab {
@@ -192,6 +222,7 @@ impl Lab {
             prefix,
             keep: false,
             hosts: Vec::new(),
+            admin: if plan.has_running_admin { plan.hosts } else { 1 },
         };
         let underlay = lab.underlay();
         netns::create(&underlay)?;
@@ -220,6 +251,12 @@ impl Lab {
             if plan.is_dual_stack {
                 options = options.arg("--ipv6");
             }
+            if plan.has_running_admin {
+                options = options.arg(DEFAULT_SUBNET_OF_INIT);
+            }
+            if plan.is_trusted {
+                options = options.trusted_subnets(UNDERLAY_SUBNETS);
+            }
             let mut host = Host::create(&lab.prefix, number, &binary, options)?;
             let other = plan.other_underlays.iter().rfind(|(host, _)| *host == number);
             host.set_underlay(other.map_or(plan.underlay, |(_, underlay)| *underlay));
@@ -237,7 +274,15 @@ impl Lab {
             lab.hosts.push(host);
         }
         if plan.has_keys {
-            keys::issue(&mut lab.hosts)?;
+            keys::issue(&mut lab.hosts, lab.admin)?;
+        }
+        if plan.has_running_admin
+            && let Some((admin, members)) = lab.hosts.split_last_mut()
+        {
+            admin.launch(&[])?;
+            for member in members {
+                member.set_peer(admin.address());
+            }
         }
         lab.keep = keep;
         Ok(lab)
@@ -263,6 +308,14 @@ impl Lab {
         self.hosts
             .get(index)
             .with_context(|| format!("the lab has no host {number}"))
+    }
+
+    /// Returns the admin of a lab with host keys.
+    ///
+    /// # Errors
+    /// If the lab has no host.
+    pub fn admin(&self) -> Result<&Host> {
+        self.host(self.admin.into())
     }
 
     /// Returns the host with this name (`h1`, `h2`, …).
@@ -305,16 +358,24 @@ impl Lab {
         Ok(())
     }
 
-    /// Lets a host use the addresses of a prefix. The first host, which is the admin, has to be running.
+    /// Lets a host use the addresses of a prefix. The admin has to be running.
     ///
     /// # Errors
     /// If the admin does not learn of the host within the time limit, or refuses.
     pub fn grant(&self, host: &Host, prefix: &str) -> Result<()> {
-        let admin = self.host(1)?;
+        let admin = self.admin()?;
         crate::process::wait_for("the grant", crate::process::LIMIT, || {
             let granted = admin.weave(&["grant", &host.name(), "--address", prefix])?;
             granted.ok().map(|_| Some(()))
         })
+    }
+
+    /// Lets every host use the addresses of a prefix; see [`Lab::grant`].
+    ///
+    /// # Errors
+    /// As [`Lab::grant`].
+    pub fn grant_all(&self, prefix: &str) -> Result<()> {
+        self.hosts.iter().try_for_each(|host| self.grant(host, prefix))
     }
 
     /// Switches all underlay links of a host on or off.

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::compose::in_parallel;
+use weave_tests::engine::compose_program;
 use weave_tests::lab::{Lab, Place, netns, repository, target_dir};
 use weave_tests::name_server::NameServer;
 use weave_tests::process::{self, Background, LIMIT, wait_for};
@@ -84,8 +85,7 @@ impl<'a> Scene<'a> {
     }
 
     pub(super) fn install_compose(&self) -> Result<()> {
-        let program = target_dir().join("tools/compose/bin/docker-compose");
-        self.copy(program, "/usr/local/lib/docker/cli-plugins")
+        self.copy(compose_program()?, "/usr/local/lib/docker/cli-plugins")
     }
 
     /// Gives the hosts Ansible, cloud-init, and SSH access to each other.

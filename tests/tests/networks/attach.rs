@@ -88,7 +88,7 @@ fn check_exit_warning(host: &Host) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn an_exposed_host_routes_nobody_into_a_named_network() {
-    let plan = Plan::mesh(2).without_keys().without_firewall();
+    let plan = Plan::mesh(2).trusted().without_firewall();
     plan.dual_stack()
         .underlay(Underlay::Both)
         .test("net-expose", |lab| {
@@ -189,10 +189,10 @@ fn check_cni(host: &Host) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn only_the_user_puts_a_docker_container_on_a_named_network() {
-    Plan::mesh(1).without_keys().test("net-proxy", |lab| {
+    Plan::members(1).test("net-proxy", |lab| {
         let host = lab.host(1)?;
         let world = World::start(host)?;
-        world.launch(&[WITH_POOL])?;
+        world.launch(&[])?;
         create(host, "shop", "10.40.0.0/24")?;
         world.run_detached("web", &["--env=WEAVE_CIDR=network:shop"])?;
         let address = world.cidr("web")?;

@@ -156,9 +156,9 @@ fn hosts_agree_on_networks_also_after_a_partition() {
 #[test]
 #[ignore = "needs root"]
 fn docker_gets_and_loses_a_network_with_it() {
-    Plan::mesh(1).test("netcmd", |lab: &Lab| {
+    Plan::members(1).test("netcmd", |lab: &Lab| {
         let engine = Engine::start(lab.host(1)?)?;
-        engine.launch(&["--ipalloc-default-subnet=10.32.0.0/13"])?;
+        engine.launch(&[])?;
         for _ in 0..2 {
             engine
                 .weave(&["network", "create", "db", "--subnet=10.44.0.0/24", "--internal"])?

@@ -104,7 +104,7 @@ fn check(all: &[Member], phase: &str) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn raw_frames_stay_in_their_network() {
-    Plan::mesh(2).without_keys().test("netframes", |lab| {
+    Plan::mesh(2).trusted().test("netframes", |lab| {
         lab.launch_all(&[POOL])?;
         let first = lab.host(1)?;
         let second = lab.host(2)?;

@@ -52,7 +52,7 @@ fn check_gwbridge(engine: &Engine) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn docker_networks_are_named_networks() {
-    Plan::mesh(2).without_keys().test("netplugin", |lab: &Lab| {
+    Plan::mesh(2).trusted().test("netplugin", |lab: &Lab| {
         let one = Engine::start(lab.host(1)?)?;
         let two = Engine::start(lab.host(2)?)?;
         one.launch(&OPTIONS)?;
@@ -114,6 +114,7 @@ fn docker_networks_are_named_networks() {
             engine
                 .host()
                 .sh("docker network create -d weave --internal --subnet=10.9.0.0/24 planned")?;
+            lab.grant(engine.host(), "10.9.0.0/24")?;
             engine.run("twin", "planned")?;
         }
         wait_printed(&one, &["doctor"], |found| found.contains("duplicate-address"))?;

@@ -42,73 +42,67 @@ fn check_arrives(namespace: &str, port: u16, send: impl Fn() -> Result<()>) -> R
 #[test]
 #[ignore = "needs root"]
 fn a_forged_socket_does_not_make_a_packet_a_reply() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("pol-forge", |lab| {
-            let [evil, _, server] = App::launch_trio(lab)?;
-            apply(lab.host(1)?, &[no_egress("client")])?;
-            // The container connects to itself from the server's address, as it could with a SYN from a raw socket.
-            let route = |action| {
-                evil.container
-                    .exec(&[
-                        "ip",
-                        "route",
-                        action,
-                        "local",
-                        &server.ip.to_string(),
-                        "dev",
-                        "lo",
-                    ])?
-                    .ok()
-            };
-            route("add")?;
-            let (listener, local, remote) = (
-                evil.listen(40000)?,
-                SocketAddr::new(evil.ip, 40000),
-                SocketAddr::new(server.ip, 443),
-            );
-            let _other_end = evil.inside(|| {
-                let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-                socket.bind(&remote.into())?;
-                socket.connect(&local.into())?;
-                Ok(socket)
-            })?;
-            let (forged, _) = listener.accept()?;
-            route("del")?;
+    Plan::mesh(1).dual_stack().test("pol-forge", |lab| {
+        let [evil, _, server] = App::launch_trio(lab)?;
+        apply(lab.host(1)?, &[no_egress("client")])?;
+        // The container connects to itself from the server's address, as it could with a SYN from a raw socket.
+        let route = |action| {
+            evil.container
+                .exec(&[
+                    "ip",
+                    "route",
+                    action,
+                    "local",
+                    &server.ip.to_string(),
+                    "dev",
+                    "lo",
+                ])?
+                .ok()
+        };
+        route("add")?;
+        let (listener, local, remote) = (
+            evil.listen(40000)?,
+            SocketAddr::new(evil.ip, 40000),
+            SocketAddr::new(server.ip, 443),
+        );
+        let _other_end = evil.inside(|| {
+            let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+            socket.bind(&remote.into())?;
+            socket.connect(&local.into())?;
+            Ok(socket)
+        })?;
+        let (forged, _) = listener.accept()?;
+        route("del")?;
 
-            let raw = server.inside(|| {
-                Ok(Socket::new(
-                    Domain::IPV4,
-                    Type::from(libc::SOCK_RAW),
-                    Some(Protocol::TCP),
-                )?)
-            })?;
-            check_dropped(lab, &raw.into(), || (&forged).write(b"secret"))
-        });
+        let raw = server.inside(|| {
+            Ok(Socket::new(
+                Domain::IPV4,
+                Type::from(libc::SOCK_RAW),
+                Some(Protocol::TCP),
+            )?)
+        })?;
+        check_dropped(lab, &raw.into(), || (&forged).write(b"secret"))
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_server_goes_on_sending_under_its_first_egress_rule() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("pol-adopt", |lab| {
-            let [client, _, server] = App::launch_trio(lab)?;
-            let [mut idle, mut accepted] = client.connect(&server.listen(80)?)?;
-            apply(lab.host(1)?, &[no_egress("server")])?;
-            accepted.write_all(b"x")?;
-            idle.read_exact(&mut [0])?;
-            ensure!(policy::denied(lab)? == 0);
-            Ok(())
-        });
+    Plan::mesh(1).dual_stack().test("pol-adopt", |lab| {
+        let [client, _, server] = App::launch_trio(lab)?;
+        let [mut idle, mut accepted] = client.connect(&server.listen(80)?)?;
+        apply(lab.host(1)?, &[no_egress("server")])?;
+        accepted.write_all(b"x")?;
+        idle.read_exact(&mut [0])?;
+        ensure!(policy::denied(lab)? == 0);
+        Ok(())
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn an_address_of_this_host_does_not_open_another_host_that_has_it_too() {
-    Plan::mesh(2).without_keys().dual_stack().without_firewall().test("pol-elsewhere", |lab| {
+    Plan::mesh(2).trusted().dual_stack().without_firewall().test("pol-elsewhere", |lab| {
         let (own, other, shared) = (lab.host(1)?, lab.host(2)?, Ipv4Addr::new(172, 17, 0, 1));
         for host in [own, other] {
             host.sh("ip link add docker0 type bridge && ip address add 172.17.0.1/16 dev docker0 && ip link set docker0 up")?;
@@ -131,7 +125,7 @@ fn an_address_of_this_host_does_not_open_another_host_that_has_it_too() {
 #[test]
 #[ignore = "needs root"]
 fn a_denial_holds_for_every_address_of_its_target() {
-    Plan::mesh(2).without_keys().dual_stack().test("pol-deny", |lab| {
+    Plan::mesh(2).trusted().dual_stack().test("pol-deny", |lab| {
         let [evil, _, server] = App::launch_trio(lab)?;
         let (namespace, second) = (server.container.netns(), Ipv4Addr::new(172, 17, 0, 2));
         server
@@ -167,7 +161,6 @@ fn a_denial_holds_for_every_address_of_its_target() {
 #[ignore = "needs root"]
 fn a_container_does_not_push_out_the_flows_of_its_neighbour() {
     let plan = Plan::mesh(1)
-        .without_keys()
         .dual_stack()
         .options(Options::new().env("WEAVE_POLICY_FLOWS", "64"));
     plan.test("pol-share", |lab| {
@@ -198,7 +191,7 @@ fn a_container_does_not_push_out_the_flows_of_its_neighbour() {
 #[test]
 #[ignore = "needs root"]
 fn udp_conversations_end_when_a_policy_forbids_them() {
-    Plan::mesh(1).without_keys().dual_stack().test("pol-udp", |lab| {
+    Plan::mesh(1).dual_stack().test("pol-udp", |lab| {
         let ([client, tracked, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         // One client has rules before its conversations begin, the other gets its first ones later.
         apply(

@@ -42,7 +42,7 @@ fn list(host: &Host) -> Result<String> {
 #[test]
 #[ignore = "needs root"]
 fn denials_are_explained_counted_and_logged() {
-    Plan::mesh(2).without_keys().dual_stack().test("pol-why", |lab| {
+    Plan::mesh(2).trusted().dual_stack().test("pol-why", |lab| {
         let ([client, outsider, server], one, two) = (App::launch_trio(lab)?, lab.host(1)?, lab.host(2)?);
         let listener = server.listen(8080)?;
 
@@ -153,8 +153,9 @@ fn denials_are_explained_counted_and_logged() {
             "{moved}"
         );
 
-        // Any host can delete the policy, which lifts the restriction. Deleting it again fails.
-        two.weave(&["policy", "delete", "allow-web"])?.ok()?;
+        // Only an admin can delete the policy, which lifts the restriction. Deleting it again fails.
+        two.weave(&["policy", "delete", "allow-web"])?.fails_with(1)?;
+        one.weave(&["policy", "delete", "allow-web"])?.ok()?;
         outsider.connect(&listener)?;
         ensure!(
             one.weave(&["policy", "delete", "allow-web"])?
@@ -168,61 +169,58 @@ fn denials_are_explained_counted_and_logged() {
 #[test]
 #[ignore = "needs root"]
 fn a_directory_publishes_and_withdraws_its_documents() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .test("pol-directory", |lab| {
-            let (one, two, dir) = (lab.host(1)?, lab.host(2)?, tempfile::tempdir()?);
-            let (file, option) = (
-                dir.path().join("web.yaml"),
-                format!("--policy-dir={}", dir.path().display()),
-            );
+    Plan::mesh(2).trusted().dual_stack().test("pol-directory", |lab| {
+        let (one, two, dir) = (lab.host(1)?, lab.host(2)?, tempfile::tempdir()?);
+        let (file, option) = (
+            dir.path().join("web.yaml"),
+            format!("--policy-dir={}", dir.path().display()),
+        );
 
-            // A file in the directory is published to the other host.
-            std::fs::write(&file, ALLOW_WEB)?;
-            one.launch(&[&option])?;
-            two.launch(&[&one.address().to_string()])?;
-            wait_text("web.yaml on h1", || list(two))?;
+        // A file in the directory is published to the other host.
+        std::fs::write(&file, ALLOW_WEB)?;
+        one.launch(&[&option])?;
+        two.launch(&[&one.address().to_string()])?;
+        wait_text("web.yaml on h1", || list(two))?;
 
-            // An invalid edit is reported, and the last valid version stays in force.
-            // The file is not truncated first, because the daemon would take an empty file for a valid edit.
-            std::fs::File::options()
-                .write(true)
-                .open(&file)?
-                .write_all(ALLOW_WEB.replace("- from", "- form").as_bytes())?;
-            wait_text("web.yaml:9: spec.ingress[0].form: unknown field", || list(one))?;
-            ensure!(
-                list(one)?.contains("web.yaml on h1"),
-                "a mistake has withdrawn the document"
-            );
+        // An invalid edit is reported, and the last valid version stays in force.
+        // The file is not truncated first, because the daemon would take an empty file for a valid edit.
+        std::fs::File::options()
+            .write(true)
+            .open(&file)?
+            .write_all(ALLOW_WEB.replace("- from", "- form").as_bytes())?;
+        wait_text("web.yaml:9: spec.ingress[0].form: unknown field", || list(one))?;
+        ensure!(
+            list(one)?.contains("web.yaml on h1"),
+            "a mistake has withdrawn the document"
+        );
 
-            // Removing the file withdraws the document.
-            std::fs::remove_file(&file)?;
-            wait_text("No policies", || list(two))?;
+        // Removing the file withdraws the document.
+        std::fs::remove_file(&file)?;
+        wait_text("No policies", || list(two))?;
 
-            // A document from `policy apply` overrides the one with the same name in the directory.
-            std::fs::write(
-                &file,
-                format!("{ALLOW_WEB}---\n{}", ALLOW_WEB.replace("allow-web", "second")),
-            )?;
-            wait_text("default/second", || list(two))?;
-            policy::apply(two, &[network_policy("allow-web", "server", json!({}))])?;
-            wait_text(
-                "overridden NetworkPolicy default/allow-web in web.yaml on h1",
-                || list(one),
-            )?;
+        // A document from `policy apply` overrides the one with the same name in the directory.
+        std::fs::write(
+            &file,
+            format!("{ALLOW_WEB}---\n{}", ALLOW_WEB.replace("allow-web", "second")),
+        )?;
+        wait_text("default/second", || list(two))?;
+        policy::apply(one, &[network_policy("allow-web", "server", json!({}))])?;
+        wait_text(
+            "overridden NetworkPolicy default/allow-web in web.yaml on h1",
+            || list(one),
+        )?;
 
-            // A file that is removed while the daemon is stopped is withdrawn at the next launch. The applied document
-            // stays.
-            one.weave(&["stop"])?.ok()?;
-            std::fs::remove_file(&file)?;
-            one.launch(&[&option, &two.address().to_string()])?;
-            for host in lab.hosts() {
-                wait_for("the withdrawal", LIMIT, || {
-                    Ok((!list(host)?.contains("second")).then_some(()))
-                })?;
-                wait_text("applied on h2", || list(host))?;
-            }
-            Ok(())
-        });
+        // A file that is removed while the daemon is stopped is withdrawn at the next launch. The applied document
+        // stays.
+        one.weave(&["stop"])?.ok()?;
+        std::fs::remove_file(&file)?;
+        one.launch(&[&option, &two.address().to_string()])?;
+        for host in lab.hosts() {
+            wait_for("the withdrawal", LIMIT, || {
+                Ok((!list(host)?.contains("second")).then_some(()))
+            })?;
+            wait_text("applied on h2", || list(host))?;
+        }
+        Ok(())
+    });
 }

@@ -31,7 +31,7 @@ fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon
         let site = Site::start(lab)?;
         let engine = &site.engine;
         let host = engine.host();
-        apply(host, &[only_site("db"), only_site("late"), only_site("plain")])?;
+        apply(lab.admin()?, &[only_site("db"), only_site("late"), only_site("plain")])?;
         let first = engine.sh(&format!(
             "docker run --rm -l app=db --net weave box sh -c '
              ping -c1 -W1 {OTHER} >/dev/null; echo $?; until ping -c1 -W1 {SITE} >/dev/null; do :; done'"
@@ -79,12 +79,11 @@ fn rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon
 fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
     plan(1).test("pol-bridge", |lab| {
         let site = Site::start(lab)?;
-        let host = site.engine.host();
         let [db, web, thief] = [site.run("db", "")?, site.run("web", "")?, site.run("thief", "")?];
         let on_weave = site.engine.attach("db")?;
         site.engine.attach("web")?;
         let from_web = json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
-        apply(host, &[network_policy("db", "db", from_web)])?;
+        apply(lab.admin()?, &[network_policy("db", "db", from_web)])?;
         let [server, client] = [
             site.address_of("db", "bridge")?,
             site.address_of("web", "bridge")?,
@@ -112,7 +111,7 @@ fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
 
         let mut denial = deny_egress("web", "db");
         denial["spec"]["egress"][0]["to"] = json!([{"networks": [format!("{on_weave}/32")]}]);
-        apply(host, &[denial])?;
+        apply(lab.admin()?, &[denial])?;
         site.expect("web", &[], &[&format!("{server}:80")])
     });
 }
@@ -122,7 +121,7 @@ fn an_address_on_dockers_bridge_neither_lends_labels_nor_escapes_a_denial() {
 fn an_interface_without_a_port_is_reported() {
     plan(1).test("pol-unfilt", |lab| {
         let site = Site::start(lab)?;
-        apply(site.engine.host(), &[only_site("db")])?;
+        apply(lab.admin()?, &[only_site("db")])?;
         let _guests = [site.run("db", "")?, site.run("router", "")?];
         // Like an overlay network of Swarm, whose bridge is in a namespace of its own.
         site.engine
@@ -156,7 +155,7 @@ fn published_ports_judge_the_real_client() {
             reach(&guest.netns, &frontend)?;
         }
 
-        apply(host, &[network_policy("db", "db", json!({"ingress": [{"from": clients}]})), deny_egress("job", "db")])?;
+        apply(lab.admin()?, &[network_policy("db", "db", json!({"ingress": [{"from": clients}]})), deny_egress("job", "db")])?;
         site.expect("web", &[&frontend], &[])?;
         for name in ["job", "stranger"] {
             site.expect(name, &[], &[&frontend])?;
@@ -169,11 +168,11 @@ fn published_ports_judge_the_real_client() {
         }
         site.wait_printed("ls --json", &["8080->80/tcp"])?;
 
-        apply(host, &[network_policy("db", "db", json!({}))])?;
+        apply(lab.admin()?, &[network_policy("db", "db", json!({}))])?;
         check_closed(site.outside.netns(), &[&frontend])?;
         reach(host.netns(), "127.0.0.1:8080")?;
         let other = lab.host(2)?;
-        other.launch(&["--ipalloc-init=consensus=1", &host.address().to_string()])?;
+        other.launch(&[&host.address().to_string()])?;
         wait_for("the denial on another host", LIMIT, || other.weave(&["policy", "check", OTHER, &frontend])?.fails_with(2).map(Some))?;
         site.engine.sh("docker rm -f db")?;
         let _successor = site.run("successor", "--publish=8080:80")?;
@@ -230,7 +229,7 @@ fn a_denial_holds_at_a_port_that_another_host_publishes() {
         let host = site.engine.host();
         let _clients = [site.run("web", "--net=weave")?, site.run("job", "--net=weave")?];
         let other = Engine::start(lab.host(2)?)?;
-        other.launch(&["--allow-inspection", &host.address().to_string()])?;
+        other.launch(&[&host.address().to_string()])?;
         other.run_with(
             "box",
             &["--name=db", "--label=app=db", "--net=weave", "--publish=8080:80"],
@@ -238,7 +237,7 @@ fn a_denial_holds_at_a_port_that_another_host_publishes() {
         let _server = Server::start(&other.netns_of("db")?, 80, "server")?;
         let frontend = SocketAddr::new(other.host().address(), 8080).to_string();
 
-        apply(host, &[deny_egress("job", "db")])?;
+        apply(lab.admin()?, &[deny_egress("job", "db")])?;
         site.expect("web", &[&frontend], &[])?;
         site.expect("job", &[], &[&frontend])?;
         site.wait_printed("flows --denied job", &["8080/tcp DENIED"])?;
@@ -248,7 +247,7 @@ fn a_denial_holds_at_a_port_that_another_host_publishes() {
         let from = denial["spec"]["egress"][0]["to"].take();
         denial["spec"]["egress"] = json!([]);
         denial["spec"]["ingress"] = json!([{"action": "Deny", "from": from}]);
-        apply(host, &[denial])?;
+        apply(lab.admin()?, &[denial])?;
         site.expect("job", &[&frontend], &[])?;
         site.expect("web", &[], &[&frontend])
     });
@@ -260,7 +259,7 @@ fn a_container_with_rules_does_not_start_if_the_daemon_dies_meanwhile() {
     plan(1).test("pol-dying", |lab| {
         let site = Site::start(lab)?;
         let host = site.engine.host();
-        apply(host, &[only_site("db")])?;
+        apply(lab.admin()?, &[only_site("db")])?;
         let runtime = engine::directory(host)?.join("runtime");
         let script = fs::read_to_string(&runtime)?;
         for label in ["app=db", "weave.egress=example.org"] {
@@ -306,7 +305,7 @@ fn a_suggestion_for_a_compose_project_keeps_what_was_seen_and_blocks_the_rest() 
 
         let suggested = engine.weave(&["policy", "suggest", "shop"])?.ok()?;
         ensure!(suggested.contains("api.example.com:443,db:80") && !suggested.contains("198.19."), "{suggested}");
-        run_with_file(host, &["apply"], &suggested)?.ok()?;
+        run_with_file(lab.admin()?, &["apply"], &suggested)?.ok()?;
         lasting.request()?;
         site.expect(web, &seen, &["api.example.com:80", "other.example:443", "metadata.example.com:80"])?;
         site.expect(db, &[], &["api.example.com:443", "web:80"])?;

@@ -37,93 +37,89 @@ fn run<'a>(name: &'a str, image: &'a str, options: &'a str) -> Vec<&'a str> {
 #[test]
 #[ignore = "needs root"]
 fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .test("pol-images", |lab| {
-            let (world, other) = (World::start(lab.host(1)?)?, lab.host(2)?);
-            let engine = &world.engine;
-            world.launch(&["--ipalloc-init=consensus=1"])?;
-            other.launch(&["--ipalloc-init=consensus=1", &engine.host().address().to_string()])?;
+    Plan::mesh(2).trusted().dual_stack().test("pol-images", |lab| {
+        let (world, other) = (World::start(lab.host(1)?)?, lab.host(2)?);
+        let engine = &world.engine;
+        world.launch(&["--ipalloc-init=consensus=1"])?;
+        other.launch(&["--ipalloc-init=consensus=1", &engine.host().address().to_string()])?;
 
-            // `db` accepts only app=web of its namespace `shop`. `open` accepts everybody, but `guests` may send nothing.
-            let open = App::attach(other, "open")?;
-            let db = other.container("db")?;
-            let db_address = other.attach(&db, &["--namespace=shop", "--label=app=db"])?.pop();
-            let db_address = IpAddr::from(db_address.context("no address")?);
-            let from_web = json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
-            let mut shop = network_policy("db", "db", from_web);
-            shop["metadata"]["namespace"] = "shop".into();
-            let mut guests = network_policy("closed", "", json!({"policyTypes": ["Ingress", "Egress"]}));
-            guests["metadata"]["namespace"] = "guests".into();
-            guests["spec"]["podSelector"] = json!({});
-            apply(other, &[shop, guests])?;
+        // `db` accepts only app=web of its namespace `shop`. `open` accepts everybody, but `guests` may send nothing.
+        let open = App::attach(other, "open")?;
+        let db = other.container("db")?;
+        let db_address = other.attach(&db, &["--namespace=shop", "--label=app=db"])?.pop();
+        let db_address = IpAddr::from(db_address.context("no address")?);
+        let from_web = json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
+        let mut shop = network_policy("db", "db", from_web);
+        shop["metadata"]["namespace"] = "shop".into();
+        let mut guests = network_policy("closed", "", json!({"policyTypes": ["Ingress", "Egress"]}));
+        guests["metadata"]["namespace"] = "guests".into();
+        guests["spec"]["podSelector"] = json!({});
+        apply(lab.admin()?, &[shop, guests])?;
 
-            import(&world, "web", &["LABEL weave.namespace=shop app=web"])?;
-            import(&world, "guest", &["LABEL weave.namespace=guests"])?;
-            import(
-                &world,
-                "built",
-                &["LABEL com.docker.compose.project=shop com.docker.compose.oneoff=False"],
-            )?;
-            let compose = "-l com.docker.compose.project=shop -l com.docker.compose.config-hash=1 -l app=web";
-            // Name, image, options, and whether the container reaches `db` and `open`. The name says how it is attached.
-            let cases = [
-                ("proxy-compose", "built", compose, [true, true]),
-                ("proxy-trusted", "web", "-l weave.trust-image=true", [true, true]),
-                ("proxy-built", "built", "-l app=web", [false, true]),
-                (
-                    "proxy-project",
-                    "web",
-                    "-l com.docker.compose.project=guests",
-                    [false, false],
-                ),
-                ("proxy-same", "guest", "-l weave.namespace=guests", [false, false]),
-                ("plugin", "web", "--network=weave", [false, true]),
-                ("attach", "web", "", [false, true]),
-            ];
-            for (name, image, options, _) in cases {
-                match name {
-                    "plugin" | "attach" => engine.docker(&run(name, image, options))?.ok()?,
-                    _ => world.docker(&run(name, image, options))?.ok()?,
-                };
-            }
-            engine.attach("attach")?;
-            for (name, _, _, expected) in cases {
-                wait_for("the labels on the other host", LIMIT, || {
-                    other.weave(&["policy", "show", name])?.ok().map(Some)
-                })?;
-                for (target, is_allowed) in [db_address, open.ip].into_iter().zip(expected).rev() {
-                    if is_allowed {
-                        engine.wait_ping(name, target)?;
-                    } else {
-                        let ping =
-                            engine.docker(&["exec", name, "ping", "-c1", "-W1", &target.to_string()])?;
-                        ensure!(
-                            ping.stdout.contains(" 0 packets received"),
-                            "{name} to {target}: {ping}"
-                        );
-                    }
-                    let check = other.weave(&["policy", "check", name, &format!("{target}:80")])?;
-                    ensure!(check.success() == is_allowed, "{check}");
+        import(&world, "web", &["LABEL weave.namespace=shop app=web"])?;
+        import(&world, "guest", &["LABEL weave.namespace=guests"])?;
+        import(
+            &world,
+            "built",
+            &["LABEL com.docker.compose.project=shop com.docker.compose.oneoff=False"],
+        )?;
+        let compose = "-l com.docker.compose.project=shop -l com.docker.compose.config-hash=1 -l app=web";
+        // Name, image, options, and whether the container reaches `db` and `open`. The name says how it is attached.
+        let cases = [
+            ("proxy-compose", "built", compose, [true, true]),
+            ("proxy-trusted", "web", "-l weave.trust-image=true", [true, true]),
+            ("proxy-built", "built", "-l app=web", [false, true]),
+            (
+                "proxy-project",
+                "web",
+                "-l com.docker.compose.project=guests",
+                [false, false],
+            ),
+            ("proxy-same", "guest", "-l weave.namespace=guests", [false, false]),
+            ("plugin", "web", "--network=weave", [false, true]),
+            ("attach", "web", "", [false, true]),
+        ];
+        for (name, image, options, _) in cases {
+            match name {
+                "plugin" | "attach" => engine.docker(&run(name, image, options))?.ok()?,
+                _ => world.docker(&run(name, image, options))?.ok()?,
+            };
+        }
+        engine.attach("attach")?;
+        for (name, _, _, expected) in cases {
+            wait_for("the labels on the other host", LIMIT, || {
+                other.weave(&["policy", "show", name])?.ok().map(Some)
+            })?;
+            for (target, is_allowed) in [db_address, open.ip].into_iter().zip(expected).rev() {
+                if is_allowed {
+                    engine.wait_ping(name, target)?;
+                } else {
+                    let ping = engine.docker(&["exec", name, "ping", "-c1", "-W1", &target.to_string()])?;
+                    ensure!(
+                        ping.stdout.contains(" 0 packets received"),
+                        "{name} to {target}: {ping}"
+                    );
                 }
+                let check = other.weave(&["policy", "check", name, &format!("{target}:80")])?;
+                ensure!(check.success() == is_allowed, "{check}");
             }
-            let shown = engine.weave(&["policy", "show", "proxy-project"])?.ok()?;
-            for part in [
-                "Namespace: guests",
-                "Ignored: app=web weave.namespace=shop",
-                "weave.trust-image",
-            ] {
-                ensure!(shown.contains(part), "{shown}");
-            }
-            Ok(())
-        });
+        }
+        let shown = engine.weave(&["policy", "show", "proxy-project"])?.ok()?;
+        for part in [
+            "Namespace: guests",
+            "Ignored: app=web weave.namespace=shop",
+            "weave.trust-image",
+        ] {
+            ensure!(shown.contains(part), "{shown}");
+        }
+        Ok(())
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn all_addresses_that_an_image_asks_for_are_validated() {
-    Plan::mesh(1).without_keys().dual_stack().test("pol-cidr", |lab| {
+    Plan::mesh(1).dual_stack().test("pol-cidr", |lab| {
         let host = lab.host(1)?;
         // The engine's mount namespace sees only network namespaces created before it.
         let server = host.container("server")?;

@@ -38,97 +38,90 @@ fn port(host: &Host) -> Result<String> {
 #[test]
 #[ignore = "needs root"]
 fn a_change_resets_the_connections_that_it_forbids_and_no_others() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .test("pol-reset", |lab| {
-            let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
-            let (listener, high, far) = (server.listen(80)?, server.listen(50051)?, outsider.listen(40000)?);
-            let (allowed, forbidden) = (client.connect(&listener)?, outsider.connect(&listener)?);
-            // The listeners on ports 90 and 81 are dropped at once, so only the established connections remain.
-            let (outgoing, other_port) = (
-                server.connect(&outsider.listen(90)?)?,
-                client.connect(&server.listen(81)?)?,
-            );
-            // The port numbers of the next two connections suggest the wrong direction: an incoming connection to a port in
-            // the ephemeral range, and an outgoing one from a privileged port.
-            let high_port = client.connect(&high)?;
-            drop(high);
-            let low_port = server.inside(|| {
-                let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-                socket.bind(&SocketAddr::new(server.ip, 900).into())?;
-                socket.connect_timeout(&far.local_addr()?.into(), LIMIT)?;
-                Ok([socket.into(), far.accept()?.0])
-            })?;
+    Plan::mesh(2).trusted().dual_stack().test("pol-reset", |lab| {
+        let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+        let (listener, high, far) = (server.listen(80)?, server.listen(50051)?, outsider.listen(40000)?);
+        let (allowed, forbidden) = (client.connect(&listener)?, outsider.connect(&listener)?);
+        // The listeners on ports 90 and 81 are dropped at once, so only the established connections remain.
+        let (outgoing, other_port) = (
+            server.connect(&outsider.listen(90)?)?,
+            client.connect(&server.listen(81)?)?,
+        );
+        // The port numbers of the next two connections suggest the wrong direction: an incoming connection to a port in
+        // the ephemeral range, and an outgoing one from a privileged port.
+        let high_port = client.connect(&high)?;
+        drop(high);
+        let low_port = server.inside(|| {
+            let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+            socket.bind(&SocketAddr::new(server.ip, 900).into())?;
+            socket.connect_timeout(&far.local_addr()?.into(), LIMIT)?;
+            Ok([socket.into(), far.accept()?.0])
+        })?;
 
-            // An ingress policy resets the incoming connections that it forbids, and leaves outgoing ones alone.
-            let [_, mut ingress] = only_between("client", "server", 80);
-            ingress["spec"]["policyTypes"] = json!(["Ingress"]);
-            apply(host, &[ingress])?;
-            check_reset(forbidden)?;
-            check_reset(other_port)?;
-            check_reset(high_port)?;
-            policy::exchange(&low_port)?;
-            policy::exchange(&outgoing)?;
+        // An ingress policy resets the incoming connections that it forbids, and leaves outgoing ones alone.
+        let [_, mut ingress] = only_between("client", "server", 80);
+        ingress["spec"]["policyTypes"] = json!(["Ingress"]);
+        apply(host, &[ingress])?;
+        check_reset(forbidden)?;
+        check_reset(other_port)?;
+        check_reset(high_port)?;
+        policy::exchange(&low_port)?;
+        policy::exchange(&outgoing)?;
 
-            // Restricting egress as well resets the server's outgoing connection.
-            apply(host, &only_between("client", "server", 80))?;
-            check_reset(outgoing)?;
-            policy::exchange(&allowed)?;
+        // Restricting egress as well resets the server's outgoing connection.
+        apply(host, &only_between("client", "server", 80))?;
+        check_reset(outgoing)?;
+        policy::exchange(&allowed)?;
 
-            // Attaching the client again keeps its connection, unless it loses the label that the policy allows.
-            host.attach(&client.container, &[])?;
-            policy::exchange(&allowed)?;
-            host.attach(&client.container, &["--label=app=other"])?;
-            check_reset(allowed)
-        });
+        // Attaching the client again keeps its connection, unless it loses the label that the policy allows.
+        host.attach(&client.container, &[])?;
+        policy::exchange(&allowed)?;
+        host.attach(&client.container, &["--label=app=other"])?;
+        check_reset(allowed)
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn changes_neither_drop_allowed_packets_nor_pass_forbidden_ones() {
-    Plan::mesh(1)
-        .without_keys()
-        .dual_stack()
-        .test("pol-atomic", |lab| {
-            let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
-            let by_label = only_between("client", "server", 80);
-            // Two equivalent policies, by label and by address. Each switch between them renumbers identities and rule
-            // sets.
-            let mut by_address = by_label.clone();
-            by_address[1]["spec"]["ingress"][0]["from"] =
-                json!([{"ipBlock": {"cidr": "10.0.0.0/8", "except": [format!("{}/32", outsider.ip)]}}]);
-            apply(host, &by_label)?;
-            let (good, bad, echo) = (client.udp(0)?, outsider.udp(0)?, server.udp(80)?);
+    Plan::mesh(1).dual_stack().test("pol-atomic", |lab| {
+        let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+        let by_label = only_between("client", "server", 80);
+        // Two equivalent policies, by label and by address. Each switch between them renumbers identities and rule
+        // sets.
+        let mut by_address = by_label.clone();
+        by_address[1]["spec"]["ingress"][0]["from"] =
+            json!([{"ipBlock": {"cidr": "10.0.0.0/8", "except": [format!("{}/32", outsider.ip)]}}]);
+        apply(host, &by_label)?;
+        let (good, bad, echo) = (client.udp(0)?, outsider.udp(0)?, server.udp(80)?);
 
-            // While one thread switches policies and restarts the daemon, every allowed packet must be echoed. The
-            // forbidden packet is sent first, so the server would receive it first if it passed.
-            std::thread::scope(|scope| {
-                let changing = scope.spawn(|| {
-                    (0..8)
-                        .try_for_each(|_| apply(host, &by_address).and_then(|()| apply(host, &by_label)))?;
-                    host.kill_daemon()?;
-                    host.launch(&[])?;
-                    apply(host, &by_address)
-                });
-                while !changing.is_finished() {
-                    bad.send_to(b"x", (server.ip, 80))?;
-                    good.send_to(b"x", (server.ip, 80))?;
-                    let from = policy::receive_sender_address(&echo)?;
-                    ensure!(from.ip() == client.ip, "packet from {from}");
-                    echo.send_to(b"x", from)?;
-                    policy::receive_sender_address(&good)?;
-                }
-                changing.join().unwrap()
-            })
-        });
+        // While one thread switches policies and restarts the daemon, every allowed packet must be echoed. The
+        // forbidden packet is sent first, so the server would receive it first if it passed.
+        std::thread::scope(|scope| {
+            let changing = scope.spawn(|| {
+                (0..8).try_for_each(|_| apply(host, &by_address).and_then(|()| apply(host, &by_label)))?;
+                host.kill_daemon()?;
+                host.launch(&[])?;
+                apply(host, &by_address)
+            });
+            while !changing.is_finished() {
+                bad.send_to(b"x", (server.ip, 80))?;
+                good.send_to(b"x", (server.ip, 80))?;
+                let from = policy::receive_sender_address(&echo)?;
+                ensure!(from.ip() == client.ip, "packet from {from}");
+                echo.send_to(b"x", from)?;
+                policy::receive_sender_address(&good)?;
+            }
+            changing.join().unwrap()
+        })
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn new_containers_neither_leak_nor_lose_their_first_packet() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("pol-start", |lab| policy::many_starts(lab, 16));
 }
@@ -136,47 +129,44 @@ fn new_containers_neither_leak_nor_lose_their_first_packet() {
 #[test]
 #[ignore = "needs root"]
 fn a_reused_address_does_not_inherit_permissions() {
-    Plan::mesh(2)
-        .without_keys()
-        .dual_stack()
-        .test("pol-reuse", |lab| {
-            let ([client, _, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
-            apply(host, &only_between("client", "server", 80))?;
-            let listener = server.listen(80)?;
-            client.connect(&listener)?;
-            host.detach(&client.container, &[])?;
+    Plan::mesh(2).trusted().dual_stack().test("pol-reuse", |lab| {
+        let ([client, _, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
+        apply(host, &only_between("client", "server", 80))?;
+        let listener = server.listen(80)?;
+        client.connect(&listener)?;
+        host.detach(&client.container, &[])?;
 
-            // The address goes first to the same network namespace, whose port gets the same name again, then to a new
-            // container. Both are denied until they have the label.
-            for container in [client.container, host.container("next")?] {
-                let cidr = format!("{}/12", client.ip);
-                let attached = host.weave(&["attach", &cidr, &container.id()])?;
-                ensure!(attached.success(), "{attached}");
-                // `attach` waits only three seconds for a busy host, and then warns that it may still have the old rules.
-                if attached.stderr.contains("has not confirmed") {
-                    let [from, to] = [client.ip.to_string(), format!("{}:80", server.ip)];
-                    wait_for("the rules on the server's host", LIMIT, || {
-                        let check = lab.host(2)?.weave(&["policy", "check", &from, &to])?;
-                        Ok((check.code == 2).then_some(()))
-                    })?;
-                }
-                let next = App {
-                    container,
-                    ip: client.ip,
-                };
-                next.cannot_connect(&listener)?;
-                host.attach(&next.container, &["--label=app=client", &cidr])?;
-                next.connect(&listener)?;
-                host.detach(&next.container, &[])?;
+        // The address goes first to the same network namespace, whose port gets the same name again, then to a new
+        // container. Both are denied until they have the label.
+        for container in [client.container, host.container("next")?] {
+            let cidr = format!("{}/12", client.ip);
+            let attached = host.weave(&["attach", &cidr, &container.id()])?;
+            ensure!(attached.success(), "{attached}");
+            // `attach` waits only three seconds for a busy host, and then warns that it may still have the old rules.
+            if attached.stderr.contains("has not confirmed") {
+                let [from, to] = [client.ip.to_string(), format!("{}:80", server.ip)];
+                wait_for("the rules on the server's host", LIMIT, || {
+                    let check = lab.host(2)?.weave(&["policy", "check", &from, &to])?;
+                    Ok((check.code == 2).then_some(()))
+                })?;
             }
-            Ok(())
-        });
+            let next = App {
+                container,
+                ip: client.ip,
+            };
+            next.cannot_connect(&listener)?;
+            host.attach(&next.container, &["--label=app=client", &cidr])?;
+            next.connect(&listener)?;
+            host.detach(&next.container, &[])?;
+        }
+        Ok(())
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn the_policy_outlives_the_daemon_and_is_repaired() {
-    Plan::mesh(2).without_keys().dual_stack().test("pol-life", |lab| {
+    Plan::mesh(2).trusted().dual_stack().test("pol-life", |lab| {
         let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
         apply(host, &only_between("client", "server", 80))?;
         let mut listener = server.listen(80)?;
@@ -190,7 +180,7 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
         // The policy stays enforced without the daemon, and new containers are refused.
         lab.hosts()
             .iter()
-            .try_for_each(|host| host.wait_connections(1, "established fastdp"))?;
+            .try_for_each(|host| host.wait_connections(1, "established unencrypted fastdp"))?;
         host.kill_daemon()?;
         check_enforced(&listener)?;
         let refused = host
@@ -253,7 +243,6 @@ fn the_policy_outlives_the_daemon_and_is_repaired() {
 #[ignore = "needs root"]
 fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
     Plan::mesh(1)
-        .without_keys()
         .dual_stack()
         .options(Options::new().without_bpf())
         .test("pol-nobpf", |lab| {
@@ -302,7 +291,7 @@ fn a_host_without_bpf_refuses_containers_that_a_policy_selects() {
 #[test]
 #[ignore = "needs root"]
 fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
-    Plan::mesh(2).without_keys().test("pol-reuse", |lab| {
+    Plan::mesh(2).trusted().test("pol-reuse", |lab| {
         let ([client, twin, server], first) = (App::launch_trio(lab)?, lab.host(1)?);
         let bystander = App::attach(lab.host(2)?, "bystander")?;
         apply(first, &only_between("client", "server", 80))?;
@@ -311,7 +300,7 @@ fn a_reused_address_is_in_quarantine_until_a_stalled_host_has_caught_up() {
         // Only the fast path forwards without the daemon.
         lab.hosts()
             .iter()
-            .try_for_each(|host| host.wait_connections(1, "established fastdp"))?;
+            .try_for_each(|host| host.wait_connections(1, "established unencrypted fastdp"))?;
 
         let daemon = lab.host(2)?.reported_pid()?.cast_signed();
         signal(daemon, libc::SIGSTOP);

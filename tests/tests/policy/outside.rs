@@ -1,4 +1,4 @@
-//! A Docker host with a way out. The lab's last host plays all outside servers.
+//! A member with Docker and a way out. The host before the admin plays all outside servers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -27,7 +27,7 @@ pub(super) struct Site<'a> {
 }
 
 pub(super) fn plan(hosts: u8) -> Plan {
-    Plan::mesh(hosts + 1).without_keys().without_firewall()
+    Plan::members(hosts + 1).trusted().without_firewall()
 }
 
 fn records(name: &str) -> Vec<Ipv4Addr> {
@@ -48,7 +48,7 @@ impl<'a> Site<'a> {
     /// Starts Docker and weave on the first host. The outside serves the ports 80 and 443, and the host itself port 443.
     pub(super) fn start(lab: &'a Lab) -> Result<Self> {
         let host = lab.host(1)?;
-        let outside = lab.host(lab.hosts().len())?;
+        let outside = lab.host(lab.hosts().len() - 1)?;
         outside.sh(&format!(
             "for to in 198.18.0.0/15 {METADATA} {PRIVATE}; do ip route add local $to dev lo; done"
         ))?;
@@ -69,8 +69,7 @@ impl<'a> Site<'a> {
 
     pub(super) fn launch(&self) -> Result<()> {
         let upstream = self.dns.option_for(self.engine.host(), "")?;
-        self.engine
-            .launch(&["--ipalloc-init=consensus=1", "--allow-inspection", &upstream])
+        self.engine.launch(&[&upstream])
     }
 
     /// Starts a container whose label `app` is its name, and which serves port 80.

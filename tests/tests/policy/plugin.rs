@@ -25,7 +25,7 @@ fn check_run(engine: &Engine<'_>, index: usize) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn plugin_containers_have_their_rules_from_the_first_packet() {
-    Plan::mesh(2).without_keys().test("pol-plugin", |lab| {
+    Plan::mesh(2).trusted().test("pol-plugin", |lab| {
         let mut engine = Engine::start(lab.host(1)?)?;
         let other = lab.host(2)?;
         engine.launch(&["--ipalloc-init=consensus=1"])?;

@@ -144,11 +144,11 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// Changes pods and documents to `wanted`. Documents are applied on the first host and deleted on the second.
+    /// Changes pods and documents to `wanted`.
     fn change_to(&mut self, wanted: State) -> Result<()> {
         self.change_pods(&wanted)?;
         policy::apply(
-            self.lab.host(1)?,
+            self.lab.admin()?,
             &Vec::from_iter(wanted.documents.values().cloned()),
         )?;
         let deleted = self
@@ -159,7 +159,7 @@ impl Cluster<'_> {
         let deleted = Vec::from_iter(deleted.map(String::as_str));
         if !deleted.is_empty() {
             self.lab
-                .host(2)?
+                .admin()?
                 .weave(&[&["policy", "delete"], &deleted[..]].concat())?
                 .ok()?;
         }
@@ -262,9 +262,11 @@ fn run(name: &str, plan: Plan, overlay: &str) {
     plan.test(name, |lab| {
         // The cases assign fixed addresses, so keep the allocation range apart from them.
         lab.launch_all(&["--ipalloc-range=10.48.0.0/16"])?;
-        lab.hosts()
-            .iter()
-            .try_for_each(|host| host.wait_connections(1, overlay))?;
+        for host in lab.hosts() {
+            host.wait_connections(1, overlay)?;
+        }
+        lab.grant_all("10.32.0.0/16")?;
+        lab.grant_all("fd00:32::/32")?;
         let mut cluster = Cluster {
             lab,
             state: State::default(),
@@ -296,8 +298,8 @@ fn run(name: &str, plan: Plan, overlay: &str) {
 fn verdicts_hold_on_the_fast_path_and_within_a_host() {
     run(
         "pol-fast",
-        Plan::mesh(2).without_keys().dual_stack(),
-        "established fastdp",
+        Plan::mesh(2).trusted().dual_stack(),
+        "established unencrypted fastdp",
     );
 }
 
@@ -307,10 +309,10 @@ fn verdicts_hold_if_the_second_host_has_no_fast_path() {
     run(
         "pol-mixed",
         Plan::mesh(2)
-            .without_keys()
+            .trusted()
             .dual_stack()
             .host_options(2, Options::new().no_fastdp()),
-        "established sleeve",
+        "established unencrypted sleeve",
     );
 }
 
@@ -320,9 +322,9 @@ fn verdicts_hold_if_the_first_host_has_no_fast_path() {
     run(
         "pol-sleeve",
         Plan::mesh(2)
-            .without_keys()
+            .trusted()
             .dual_stack()
             .host_options(1, Options::new().no_fastdp()),
-        "established sleeve",
+        "established unencrypted sleeve",
     );
 }

@@ -29,7 +29,7 @@ use super::cases::{self, Pod, State};
 struct Kernel(Enforcer, Compiler);
 
 fn with_kernel(name: &str, body: impl FnOnce(&mut Kernel) -> Result<()>) {
-    let plan = Plan::mesh(1).without_keys().dual_stack().without_firewall();
+    let plan = Plan::mesh(1).dual_stack().without_firewall();
     plan.test(name, |lab| {
         body(&mut Kernel(
             Enforcer::load(lab.host(1)?.bpf_dir(), HostNat::Off)?,

@@ -114,7 +114,7 @@ fn check_replies(lab: &Lab) -> Result<()> {
 #[ignore = "needs root"]
 fn replies_pass_on_the_fast_path() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("pol-reply", check_replies);
 }
@@ -123,7 +123,7 @@ fn replies_pass_on_the_fast_path() {
 #[ignore = "needs root"]
 fn replies_pass_without_the_fast_path() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .options(Options::new().no_fastdp())
         .test("pol-reply2", check_replies);
@@ -134,7 +134,7 @@ fn replies_pass_without_the_fast_path() {
 #[ignore = "needs root"]
 fn a_full_table_of_flows_neither_refuses_new_tcp_connections_nor_breaks_an_open_one() {
     let plan = Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .options(Options::new().env("WEAVE_POLICY_FLOWS", "16"));
     plan.test("pol-many", |lab| policy::many_connections(lab, 3000));

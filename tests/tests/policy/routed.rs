@@ -14,7 +14,7 @@ use weave_tests::process::{LIMIT, wait_for};
 
 fn dual_stack(hosts: u8) -> Plan {
     Plan::mesh(hosts)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .underlay(Underlay::Both)
         .without_firewall()

@@ -69,7 +69,7 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
         site.wait_printed("flows --denied box", &rows)?;
 
         let other = lab.host(2)?;
-        other.launch(&["--ipalloc-init=consensus=1", &host.address().to_string()])?;
+        other.launch(&[&host.address().to_string()])?;
         for to in ["example.org:443", &format!("{SITE}:443"), "db:80"] {
             wait_for("the verdict on another host", LIMIT, || other.weave(&["policy", "check", "box", to])?.ok().map(Some))?;
         }
@@ -88,7 +88,7 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
         site.wait_printed("flows box", &["box example.org 443/tcp allowed"])?;
         ensure!(!site.dns.has_seen("secret"), "an unlisted name has left the host");
 
-        apply(host, &[deny_egress("box", "db")])?;
+        apply(lab.admin()?, &[deny_egress("box", "db")])?;
         site.expect("box", &["example.org:443"], &["db:80"])?;
         lasting.request()?;
         let _typo = site.run("typo", "--net=weave --label=weave.egress=example.org:443,https://example.com")?;
@@ -120,7 +120,10 @@ fn a_new_rule_opens_earlier_lookups_unless_they_lead_to_the_host() {
         let early = site.run("early", &format!("--net=weave --dns={}", site.outside.address()))?;
         site.expect("early", &["example.org:443", "many.example.com:443"], &[])?;
 
-        apply(host, &only_names("early", &["example.org", "*.example.com"]))?;
+        apply(
+            lab.admin()?,
+            &only_names("early", &["example.org", "*.example.com"]),
+        )?;
         site.expect("early", &[&format!("{SITE}:443")], &[&format!("{OTHER}:443")])?;
         check_closed(&early.netns, &["198.18.1.1:443"])
     });
@@ -131,7 +134,6 @@ fn a_new_rule_opens_earlier_lookups_unless_they_lead_to_the_host() {
 fn the_tools_take_a_name_for_what_the_source_gets() {
     plan(1).test("pol-search", |lab| {
         let site = Site::start(lab)?;
-        site.engine.sh("weave-ctl options set --ipalloc-default-subnet 10.32.0.0/13")?;
         let _namesakes = ["wiki", "db", "cache"]
             .map(|name| site.run(name, "--net=weave"))
             .into_iter()
@@ -187,7 +189,7 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
         let _mixed = site.run("mixed", "--net=side")?;
         site.engine.sh("docker network connect weave mixed")?;
         let _apart = site.run("apart", "--net=own")?;
-        apply(site.engine.host(), &[network_policy("db", "db", json!({"policyTypes": ["Ingress"]}))])?;
+        apply(lab.admin()?, &[network_policy("db", "db", json!({"policyTypes": ["Ingress"]}))])?;
         site.wait_printed("policy check linked default/db:80", &["denied"])?;
         for client in ["linked", "mixed", "apart"] {
             site.expect(client, &["db:80"], &[])?;
@@ -206,7 +208,7 @@ fn an_admin_denial_keeps_queries_on_the_host() {
             let egress = json!([{"action": "Accept", "to": [accepted]}, {"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]}]);
             let spec = json!({"tier": "Admin", "priority": 1, "subject": subject, "egress": egress});
             let document = json!({"apiVersion": "policy.networking.k8s.io/v1alpha2", "kind": "ClusterNetworkPolicy", "metadata": {"name": "closed"}, "spec": spec});
-            apply(site.engine.host(), &[document])
+            apply(lab.admin()?, &[document])
         };
         let plain = site.run("plain", "--net=weave")?;
         deny_after(json!({"domainNames": ["example.org"]}))?;
@@ -236,7 +238,7 @@ fn the_tools_judge_all_addresses_and_ask_only_the_servers_of_the_source() {
         let _web = site.run("web", &format!("--net=weave --add-host=fixed.example.com:{SITE}"))?;
         let allow = |rule| {
             apply(
-                host,
+                lab.admin()?,
                 &[network_policy(
                     "web",
                     "web",
@@ -263,11 +265,7 @@ fn the_tools_judge_all_addresses_and_ask_only_the_servers_of_the_source() {
         site.expect("web", &["fixed.example.com:443", "example.org:443"], &[])?;
 
         let other = lab.host(2)?;
-        other.launch(&[
-            "--ipalloc-init=consensus=1",
-            &site.dns.option_for(other, "")?,
-            &host.address().to_string(),
-        ])?;
+        other.launch(&[&site.dns.option_for(other, "")?, &host.address().to_string()])?;
         wait_for("a verdict on another host", LIMIT, || {
             other
                 .weave(&["policy", "check", "web", "example.org:443"])?
@@ -321,7 +319,7 @@ fn no_connection_is_denied_however_often_the_addresses_of_a_name_change() {
     plan(1).test("pol-names", |lab| {
         let site = Site::start(lab)?;
         let host = site.engine.host();
-        apply(host, &only_names("quiet", &["*.example.com"]))?;
+        apply(lab.admin()?, &only_names("quiet", &["*.example.com"]))?;
         let quiet = site.run("quiet", "--net=weave")?;
         let busy = site.run(
             "busy",
