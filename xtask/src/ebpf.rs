@@ -100,6 +100,9 @@ fn command(compiler: &Compiler, linker: &Path) -> Command {
 fn flags(compiler: &Compiler, linker: &Path) -> Vec<String> {
     let mut flags = vec![
         format!("--cfg=bpf_target_arch={:?}", env::consts::ARCH),
+        // The instructions of Linux 5.1 compute with 32 bits directly. Without them the programs are longer, and Linux 7.3
+        // cannot count the turns of one loop, and so verifies most programs twice.
+        "-Ctarget-cpu=v3".to_owned(),
         // bpf-linker generates BTF from the debug info; BTF gives `bpftool map dump` its field names.
         "-Cdebuginfo=2".to_owned(),
         "-Clink-arg=--btf".to_owned(),
