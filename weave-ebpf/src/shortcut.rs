@@ -133,7 +133,8 @@ fn find_tunnel(ctx: &TcContext, tunnel: &mut Tunnel) -> Option<()> {
         let has_ip = if eth.ether_type == ETH_P_IP {
             spoof::has_ip(source, word::<u32, _>(start, IPV4_SOURCE).to_ne_bytes())
         } else {
-            spoof_ipv6::has_ip(source, [word(start, IPV6_SOURCE), word(start, IPV6_SOURCE + 8)])
+            let ip = [word(start, IPV6_SOURCE), word(start, IPV6_SOURCE + 8)];
+            spoof_ipv6::has_ip(port, source, ip)
         };
         if !has_ip || source.mac != eth.src_addr {
             return None;

@@ -6,12 +6,14 @@
 
 use core::mem::offset_of;
 
+use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use network_types::icmp::Icmpv6Hdr;
 use network_types::ip::{IpProto, Ipv6Hdr};
 use weave_common::{Ipv6, MAX_SOURCE_IPS, Source};
 
-use crate::maps::count;
+use crate::maps::{self, count};
+use crate::packet::ifindex;
 
 /// Number of extension headers that are skipped. Ordinary packets have at most two.
 const MAX_HEADERS: usize = 8;
@@ -19,6 +21,8 @@ const MAX_HEADERS: usize = 8;
 const MIN_HEADER: usize = 8;
 /// Number of options from which on a message of neighbour discovery is refused. Ordinary ones have at most two.
 const MAX_OPTIONS: usize = 4;
+/// Number of ranges that nearly all containers stay within. A container's own addresses come first.
+const USUAL_RANGES: usize = 4;
 
 pub const HOP_BY_HOP: u8 = IpProto::HopOpt as u8;
 const TCP: u8 = IpProto::Tcp as u8;
@@ -53,6 +57,7 @@ const _: () = assert!(offset_of!(Start, source) == offset_of!(Ipv6Hdr, src_addr)
 /// Result of a check. Only `is_genuine` updates the counters, because the debug build logs with each count and has
 /// hardly any stack left in the functions below it.
 #[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
 enum Verdict {
     Genuine,
     SpoofedIp,
@@ -79,23 +84,48 @@ fn check(ctx: &TcContext, source: &Source, at: usize) -> Verdict {
     };
     // An interface without an address yet has the unspecified one.
     let unspecified = ip.source == [0; 2];
-    if !unspecified && !has_ip(source, ip.source) {
+    if !unspecified && !has_ip(ifindex(ctx), source, ip.source) {
         return Verdict::SpoofedIp;
     }
     // Most packets end here.
     if !unspecified && matches!(ip.next, TCP | UDP) {
         return Verdict::Genuine;
     }
-    check_payload(ctx, source, at, &ip, unspecified)
+    let payload_len = u16::from_be_bytes(ip.payload_len);
+    // SAFETY: a call within BPF, with the context of this program.
+    unsafe { check_payload(ctx.skb.skb, at, ip.next, payload_len, unspecified) }
 }
 
-/// Returns whether the container may send from this address.
+/// Returns whether the container behind `port`, whose entry is `source`, may send from this address.
+///
+/// Most verifiers follow each turn of a loop, for each way in which it can be reached: all ranges cost them 15,000
+/// instructions each time. So only the first ranges are searched in place, and long lists in a global function.
 #[inline(always)]
-pub fn has_ip(source: &Source, ip: Ipv6) -> bool {
+pub fn has_ip(port: u32, source: &Source, ip: Ipv6) -> bool {
+    if is_among_first(USUAL_RANGES, source, ip) {
+        return true;
+    }
+    usize::from(source.count_ipv6) > USUAL_RANGES && port_has_ipv6(port, ip[0], ip[1]) != 0
+}
+
+/// Returns 1 if any range of the port has the address with these two halves. The entry is looked up again, because global
+/// functions of Linux 5.10 take no pointers.
+#[unsafe(no_mangle)]
+#[inline(never)]
+extern "C" fn port_has_ipv6(port: u32, high: u64, low: u64) -> u32 {
+    let Some(source) = maps::source(port) else {
+        return 0;
+    };
+    is_among_first(MAX_SOURCE_IPS, source, [high, low]).into()
+}
+
+/// Returns whether one of the first `ranges` ranges of `source` has the address.
+#[inline(always)]
+fn is_among_first(ranges: usize, source: &Source, ip: Ipv6) -> bool {
     let high = u64::from_be(ip[0]);
     let low = u64::from_be(ip[1]);
     let mut i = 0;
-    while i < MAX_SOURCE_IPS && i < source.count_ipv6 as usize {
+    while i < ranges && i < source.count_ipv6 as usize {
         let [upper, lower] = &source.ipv6[i];
         if low.wrapping_sub(lower[0]) <= lower[1] && high.wrapping_sub(upper[0]) <= upper[1] {
             return true;
@@ -105,13 +135,24 @@ pub fn has_ip(source: &Source, ip: Ipv6) -> bool {
     false
 }
 
-/// Checks everything else in the IPv6 packet `ip` at offset `at`. `unspecified`: the packet has no source address.
+/// Checks everything else in the IPv6 packet at offset `at`. `unspecified`: the packet has no source address. The function is
+/// global, so that the verifier checks it once and not for each number of VLAN tags.
+///
+/// # Safety
+/// `skb` is the context of the running program.
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn check_payload(ctx: &TcContext, source: &Source, at: usize, ip: &Start, unspecified: bool) -> Verdict {
-    let mut next = ip.next;
+unsafe extern "C" fn check_payload(
+    skb: *mut __sk_buff,
+    at: usize,
+    mut next: u8,
+    payload_len: u16,
+    unspecified: bool,
+) -> Verdict {
+    let ctx = TcContext::new(skb);
     let mut at = at + Ipv6Hdr::LEN;
     let mut is_fragment = false;
-    let end = match u16::from_be_bytes(ip.payload_len) {
+    let end = match payload_len {
         // Longer than 65535 bytes (RFC 2675).
         0 => ctx.len() as usize,
         len => at + len as usize,
@@ -128,7 +169,8 @@ fn check_payload(ctx: &TcContext, source: &Source, at: usize, ip: &Start, unspec
             return Verdict::SpoofedIp;
         };
         if next == ICMPV6 {
-            return check_icmp(ctx, source, at, unspecified, is_fragment);
+            // SAFETY: a call within BPF, with the context of this program.
+            return unsafe { check_icmp(skb, at, unspecified, is_fragment) };
         }
         if next == FRAGMENT {
             if (offset, more >> 3) != (0, 0) {
@@ -149,10 +191,22 @@ fn check_payload(ctx: &TcContext, source: &Source, at: usize, ip: &Start, unspec
     Verdict::Genuine
 }
 
-/// Checks the ICMPv6 message at this offset.
-#[inline(always)]
-fn check_icmp(ctx: &TcContext, source: &Source, at: usize, unspecified: bool, is_fragment: bool) -> Verdict {
-    let Ok(kind) = ctx.load::<u8>(at) else {
+/// Checks the ICMPv6 message at this offset. The function is global, so that the verifier checks it once and not for each
+/// sequence of extension headers.
+///
+/// # Safety
+/// `skb` is the context of the running program.
+#[unsafe(no_mangle)]
+#[inline(never)]
+unsafe extern "C" fn check_icmp(
+    skb: *mut __sk_buff,
+    at: usize,
+    unspecified: bool,
+    is_fragment: bool,
+) -> Verdict {
+    let ctx = &TcContext::new(skb);
+    let port = ifindex(ctx);
+    let (Some(source), Ok(kind)) = (maps::source(port), ctx.load::<u8>(at)) else {
         return Verdict::SpoofedIp;
     };
     let options = match kind {
@@ -164,7 +218,7 @@ fn check_icmp(ctx: &TcContext, source: &Source, at: usize, unspecified: bool, is
             let is_own = kind == NEIGHBOUR_SOLICITATION && !unspecified
                 || ctx
                     .load::<Ipv6>(at + Icmpv6Hdr::LEN)
-                    .is_ok_and(|target| has_ip(source, target));
+                    .is_ok_and(|target| has_ip(port, source, target));
             if is_fragment || !is_own {
                 return Verdict::SpoofedIp;
             }

@@ -309,15 +309,16 @@ fn has_borrowed_address(ctx: &TcContext, scratch: &Scratch) -> bool {
     }
     // SAFETY: reads a field of the context.
     let arrived_at = unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() };
-    !source(arrived_at).is_some_and(|sender| has_address(sender, packet.flow.remote, packet.is_ipv6))
+    !source(arrived_at)
+        .is_some_and(|sender| has_address(arrived_at, sender, packet.flow.remote, packet.is_ipv6))
 }
 
 #[inline(always)]
-fn has_address(port: &Source, address: [u64; 2], is_ipv6: bool) -> bool {
+fn has_address(port: u32, source: &Source, address: [u64; 2], is_ipv6: bool) -> bool {
     if is_ipv6 {
-        spoof_ipv6::has_ip(port, address)
+        spoof_ipv6::has_ip(port, source, address)
     } else {
-        spoof::has_ip(port, ((address[1] >> 32) as u32).to_ne_bytes())
+        spoof::has_ip(source, ((address[1] >> 32) as u32).to_ne_bytes())
     }
 }
 
@@ -333,5 +334,5 @@ fn is_misaddressed(scratch: &Scratch) -> bool {
     let Some(own) = source(packet.flow.ifindex).filter(|own| mac_word(own.mac) == scratch.to_mac) else {
         return false;
     };
-    !has_address(own, packet.flow.local, packet.is_ipv6)
+    !has_address(packet.flow.ifindex, own, packet.flow.local, packet.is_ipv6)
 }

@@ -431,3 +431,23 @@ fn ipv6_packets_with_foreign_addresses_are_dropped() {
         assert_eq!(fixture.tc("weave_port", frame).0, verdict, "{source:?}");
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn each_address_of_a_long_ipv6_list_is_accepted() {
+    let mut fixture = Fixture::new("spoof-long-list");
+    // The link-local address takes the last entry.
+    let own = Vec::from_iter((1..weave_common::MAX_SOURCE_IPS).map(|number| format!("fd00::{number}")));
+    let parsed = Vec::from_iter(own.iter().map(|ip| ip.parse().unwrap()));
+    let source = datapath::source(LOCAL_MAC, &parsed, &[]);
+    fixture.maps.set_source(LO, Some(source)).unwrap();
+    let mut verdicts = |ip: &str| {
+        let segment = ipv6_with(ip, TCP, &[0x5a; 20]);
+        let claim = ipv6_with(&own[0], ICMPV6, &icmpv6(ADVERTISEMENT, ip, LOCAL_MAC));
+        [segment, claim].map(|frame| fixture.tc("weave_port", &frame).0)
+    };
+    for ip in own.iter().map(String::as_str).chain(["fe80::ff:fe00:1"]) {
+        assert_eq!(verdicts(ip), [OK; 2], "{ip}");
+    }
+    assert_eq!(verdicts("fd00::ffff"), [DROP; 2]);
+}
