@@ -29,7 +29,8 @@ use weave_http::{CONTROL_SOCKET, Caller};
 
 /// Time limit for connecting. There is none for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between checks whether a local server has accepted the connection.
+/// First interval between checks whether a local server has accepted the connection. It doubles up to [`START_POLL`], as a
+/// daemon accepts only at the end of its start.
 const ACCEPT_POLL: Duration = Duration::from_millis(5);
 /// Maximum wait for a running daemon that does not listen yet.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -463,6 +464,7 @@ async fn connect_tcp(address: &str) -> Connected {
     let is_local = std::net::UdpSocket::bind((remote.ip().to_canonical(), 0)).is_ok()
         || remote.ip() == stream.local_addr()?.ip();
     let deadline = Instant::now() + START_TIMEOUT;
+    let mut pause = ACCEPT_POLL;
     loop {
         let server = Caller::over_tcp(&stream, remote);
         if !is_local || !matches!(server, Caller::Remote(_)) {
@@ -472,12 +474,10 @@ async fn connect_tcp(address: &str) -> Connected {
             return Err(timed_out("the connection is not accepted"));
         }
         // The daemon never speaks first, so this means that the connection was closed.
-        if tokio::time::timeout(ACCEPT_POLL, stream.peek(&mut [0]))
-            .await
-            .is_ok()
-        {
+        if tokio::time::timeout(pause, stream.peek(&mut [0])).await.is_ok() {
             return Err(ConnectionRefused.into());
         }
+        pause = (pause * 2).min(START_POLL);
     }
 }
 
