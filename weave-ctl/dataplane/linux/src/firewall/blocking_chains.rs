@@ -102,11 +102,16 @@ impl Routes {
         let links = nl.links().await?;
         let mut subnets: BTreeSet<IpNetwork> = traffic.routed().map(|subnet| subnet.network).collect();
         let bridge = links.iter().find(|link| link.name == traffic.bridge);
-        if let Some(bridge) = bridge {
-            let addresses = expose::addresses(nl, bridge).await?.into_iter();
+        let addresses = match bridge {
+            Some(bridge) => expose::addresses(nl, bridge).await?,
+            None => Vec::new(),
+        };
+        // Listing the rules takes two runs of `nft`.
+        if !addresses.is_empty() {
             let rules = gateway::rules(nl.ns()).await.unwrap_or_default();
-            let addresses =
-                addresses.filter(|one| gateway::listed_uses(&rules, *one).last() != Some(&Use::Service));
+            let is_routed =
+                |one: &IpNetwork| gateway::listed_uses(&rules, *one).last() != Some(&Use::Service);
+            let addresses = addresses.into_iter().filter(is_routed);
             subnets.extend(addresses.filter_map(|one| IpNetwork::new(one.network(), one.prefix()).ok()));
         }
         let ipv6 = bridge.and_then(ipv6::range_of).is_some();

@@ -190,8 +190,14 @@ impl Table {
 
     /// Returns all rules of the table and the programs that access it; `None` if the table is not in use.
     async fn rules(&self, ns: &Netns) -> Result<Option<(Programs, Rules)>, NetError> {
-        // Listing a legacy table would create it.
-        if self.legacy && !legacy(ns, nft::family(self.ipv6)).await {
+        let family = nft::family(self.ipv6);
+        let is_missing = if self.legacy {
+            // Listing a legacy table would create it.
+            !legacy(ns, family).await
+        } else {
+            nft::lacks_table(ns, family, "filter").await
+        };
+        if is_missing {
             return Ok(None);
         }
         let args = [&WAIT_FOR_LOCK[..], &["-S"]].concat();
@@ -478,6 +484,8 @@ mod tests {
     #[ignore = "needs root"]
     async fn a_failure_of_the_program_for_ipv6_is_an_error() {
         let ns = new_netns();
+        let script = "add table ip6 filter".to_owned();
+        nft::run_script(&ns, script).await.unwrap();
         assert!(
             Table {
                 ipv6: true,

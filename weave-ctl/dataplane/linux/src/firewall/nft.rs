@@ -72,8 +72,7 @@ pub(crate) async fn list(
     table: &'static str,
     chain: Option<&str>,
 ) -> Option<String> {
-    // Most hosts have none of the optional tables, and the kernel answers much faster than `nft` starts.
-    if let Ok(Ok(true)) = ns.run(move || is_missing(family, table)).await {
+    if lacks_table(ns, family, table).await {
         return None;
     }
     let args: &[&str] = match chain {
@@ -81,6 +80,12 @@ pub(crate) async fn list(
         None => &["list", "table", family, table],
     };
     run_program(ns, "nft", args, String::new()).await.ok()
+}
+
+/// Returns true if the namespace certainly has no such table. Most hosts have none of the optional ones, and the kernel answers
+/// much faster than a program starts.
+pub(crate) async fn lacks_table(ns: &Netns, family: &'static str, table: &'static str) -> bool {
+    matches!(ns.run(move || is_missing(family, table)).await, Ok(Ok(true)))
 }
 
 /// Returns true if the calling thread's namespace certainly has no such table.
@@ -110,7 +115,7 @@ pub(crate) async fn remove_table(
     table: &'static str,
 ) -> Result<(), NetError> {
     // This also covers a kernel that was built without tables of this family.
-    if let Ok(Ok(true)) = ns.run(move || is_missing(family, table)).await {
+    if lacks_table(ns, family, table).await {
         return Ok(());
     }
     match run_script(ns, delete_table(family, table)).await {
