@@ -6,6 +6,26 @@ use weave_overlay::fastdp::maps::Maps;
 use weave_tests::endpoints::{attach_all, bulk_tcp_both_ways, first_and_last, implied_ipv6};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::verifier::verified_instructions;
+
+/// Most instructions that the verifier may process for one program. Kernels refuse a program at a million, and their counts
+/// for the same program differ widely.
+const MAX_VERIFIED_INSTRUCTIONS: u32 = 130_000;
+
+#[test]
+#[ignore = "needs root"]
+fn each_program_is_cheap_to_verify() -> Result<()> {
+    let counts = verified_instructions()?;
+    println!("verified instructions: {counts:#?}");
+    ensure!(counts.contains_key("weave_port"), "programs are missing");
+    for (program, count) in counts {
+        ensure!(
+            count <= MAX_VERIFIED_INSTRUCTIONS,
+            "{program} costs the verifier {count} instructions, more than {MAX_VERIFIED_INSTRUCTIONS}"
+        );
+    }
+    Ok(())
+}
 
 #[test]
 #[ignore = "needs root"]
