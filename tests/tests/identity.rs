@@ -153,11 +153,7 @@ fn a_peer_given_by_name_is_found_at_its_new_address() {
         let hosts = first.data_dir().join("hosts");
         let set = |address: Ipv4Addr| fs::write(&hosts, format!("{address} second.weave.test\n"));
         set(nobody)?;
-        // The daemon runs in its own mount namespace, in which the test's file replaces /etc/hosts.
-        let script = r#"mount --bind "$0" /etc/hosts && exec weave-ctl "$@""#;
-        let mut unshare = first.command("unshare")?;
-        unshare.args(["--mount", "sh", "-c", script]).arg(&hosts);
-        first.launch_with(unshare, &["second.weave.test"])?;
+        first.launch_with_hosts_file(&hosts, &["second.weave.test"])?;
 
         // At first the name resolves to an unused address, so the connection fails.
         let target = format!("-> {nobody}:6783");

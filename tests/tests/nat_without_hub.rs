@@ -1,6 +1,7 @@
 //! Hosts behind different NATs depend on no third (wire.md 14.8).
 
 use anyhow::Result;
+use weave_tests::endpoints::Endpoint;
 use weave_tests::lab::{Host, Lab, Place, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
@@ -20,19 +21,19 @@ fn wait_topology(host: &Host, count: usize) -> Result<()> {
     )
 }
 
-fn check_new_name(from: &Host, to: &Host, name: &str) -> Result<()> {
-    from.weave(&["dns-add", "192.0.2.7", "-h", name])?.ok()?;
+fn check_new_name(from: &Host, to: &Host, name: &str, container: &Endpoint) -> Result<()> {
+    let address = container.ip.to_string();
+    from.weave(&["dns-add", &address, "-h", name])?.ok()?;
     wait_for(name, LIMIT, || {
         let found = to.weave(&["dns-lookup", name])?;
-        Ok(found.stdout.contains("192.0.2.7").then_some(()))
+        Ok(found.stdout.contains(&address).then_some(()))
     })
 }
 
 #[test]
 #[ignore = "needs root"]
 fn hosts_behind_nat_need_no_hub_even_after_a_reboot() {
-    let plan = Plan::mesh(3);
-    plan.test("nat-no-hub", |lab: &Lab| {
+    Plan::mesh(3).test("nat-no-hub", |lab: &Lab| {
         let internet = lab.internet(&[Place::Public, Place::Filtering, Place::Filtering])?;
         let [hub, left, right] = lab.hosts() else {
             unreachable!()
@@ -47,7 +48,7 @@ fn hosts_behind_nat_need_no_hub_even_after_a_reboot() {
         wait_topology(left, 2)?;
         // Its kernel would go on relaying.
         hub.sh("ip link set eth1 down")?;
-        check_new_name(left, right, "first.weave.local")?;
+        check_new_name(left, right, "first.weave.local", &one)?;
         one.container.wait_ping(two.ip)?;
 
         for host in [left, right] {
@@ -60,7 +61,7 @@ fn hosts_behind_nat_need_no_hub_even_after_a_reboot() {
         for host in [left, right] {
             host.launch(&["--resume"])?;
         }
-        check_new_name(right, left, "second.weave.local")?;
+        check_new_name(right, left, "second.weave.local", &two)?;
         one.container.wait_ping(two.ip)
     });
 }

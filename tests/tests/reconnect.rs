@@ -97,12 +97,13 @@ fn with_names(host: &Host, command: &[&str]) -> Result<Output> {
 #[test]
 #[ignore = "needs root"]
 fn a_peer_whose_name_resolves_later_is_connected() {
-    Plan::mesh(2).trusted().test("names-late", |lab: &Lab| {
+    Plan::mesh(2).test("names-late", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
         second.launch(&[])?;
         let hosts = first.run_dir().join("../hosts");
         fs::write(&hosts, "127.0.0.1 localhost\n")?;
         fs::write(hosts.with_file_name("resolv.conf"), "")?;
+        first.install_key()?;
         let name = first.peer_name();
         let launch = ["weave-ctl", "launch", "--no-restart", "--name", &name, "two.test"];
 

@@ -178,9 +178,9 @@ fn simultaneous_launches_that_lose_change_nothing() {
 #[test]
 #[ignore = "needs root"]
 fn sigterm_restarts_the_daemon_and_a_launch_after_stop_dials_only_its_peers() {
-    Plan::mesh(2).trusted().test("restart-term", |lab: &Lab| {
+    Plan::mesh(2).without_keys().test("restart-term", |lab: &Lab| {
         let (first, second) = (lab.host(1)?, lab.host(2)?);
-        // Only the first host dials.
+        // Only the first host dials. With a key, it would also remember the members of its cluster.
         second.launch(&["--no-discovery"])?;
         let launch = ["launch", "--name", &first.peer_name()];
         first.weave(&launch)?.ok()?;
@@ -380,13 +380,13 @@ fn options_that_contradict_the_saved_addresses_are_refused() {
         host.launch(&[])?;
         let (container, address) = host.attached("c1")?;
         host.weave(&["stop"])?.ok()?;
-        for option in ["--ipalloc-range=10.50.0.0/16", "--name=02:00:00:00:00:77"] {
+        for (option, reason) in [
+            ("--ipalloc-range=10.50.0.0/16", "Nothing was changed"),
+            ("--name=02:00:00:00:00:77", "leave --name out"),
+        ] {
             for mode in ["--no-restart", "--foreground"] {
                 let refused = host.weave(&["launch", mode, option])?;
-                ensure!(
-                    !refused.success() && refused.stderr.contains("Nothing was changed"),
-                    "{refused}"
-                );
+                ensure!(!refused.success() && refused.stderr.contains(reason), "{refused}");
             }
         }
         host.launch(&[])?;

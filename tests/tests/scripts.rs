@@ -226,6 +226,7 @@ fn attach_bridge_joins_docker_bridges_of_two_hosts() {
         let (two, two_at) = attach_to_docker_bridge(second, 2)?;
         for args in [&[][..], &["--no-fastdp"]] {
             lab.launch_all(args)?;
+            lab.grant_all("172.17.0.0/16")?;
             for host in lab.hosts() {
                 host.weave(&["attach-bridge"])?.ok()?;
             }

@@ -69,6 +69,7 @@ fn launch_middle(lab: &Lab) -> Result<(&Host, &Host)> {
 fn export_balances_connections_and_avoids_targets_that_are_down() {
     Plan::line(3)
         .trusted()
+        .admin(3)
         .dual_stack()
         .underlay(Underlay::Both)
         .test("export", |lab: &Lab| {
@@ -149,6 +150,7 @@ fn export_balances_connections_and_avoids_targets_that_are_down() {
 fn import_bind_and_route_join_networks_that_cannot_see_each_other() {
     Plan::line(4)
         .trusted()
+        .admin(3)
         .dual_stack()
         .underlay(Underlay::Both)
         .test("import", |lab: &Lab| {
@@ -233,11 +235,7 @@ fn names_outside_the_network_are_looked_up_again() {
             fs::write(&hosts, "127.0.0.1 db.example.com\n")?;
             let container = host.container("c")?;
             // The daemon gets a private `/etc/hosts`, in which the target's name first points to its own host.
-            let launch = format!(
-                "mount --bind {} /etc/hosts && weave-ctl launch --no-restart --ipv6",
-                hosts.path().display()
-            );
-            host.exec(&["unshare", "--mount", "sh", "-c", &launch])?.ok()?;
+            host.launch_with_hosts_file(hosts.path(), &[])?;
             host.attach(&container, &[])?;
             let _servers = [
                 Server::start(host.netns(), 22, "own")?,
@@ -259,6 +257,7 @@ fn names_outside_the_network_are_looked_up_again() {
 fn exported_ports_and_flows_follow_an_address_to_another_host() {
     Plan::line(3)
         .trusted()
+        .admin(3)
         .dual_stack()
         .underlay(Underlay::Both)
         .test("follow", |lab: &Lab| {

@@ -218,7 +218,7 @@ fn check_traffic_metrics(hosts: [&Host; 2], ends: [&Container; 2], address: Ipv4
 fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
     let page = |page: &str| first.weave(&["status", page])?.ok();
     let report = |format: &str| first.weave(&["report", "-f", format])?.ok();
-    second
+    first
         .weave(&["dns-add", "192.0.2.7", "-h", "db.weave.local"])?
         .ok()?;
     wait_for("the DNS name in the report", LIMIT, || {

@@ -61,17 +61,17 @@ fn killed_daemons_lose_no_packets_and_are_replaced() {
     });
 }
 
+/// Only in an open cluster does the kernel relay. With host keys, the daemon does.
 #[test]
 #[ignore = "needs root"]
 fn packets_are_relayed_by_a_host_whose_daemon_was_killed() {
-    Plan::line(3).trusted().test("killed-relay", |lab: &Lab| {
+    Plan::line(3).without_keys().test("killed-relay", |lab: &Lab| {
         lab.launch_all(&[])?;
         let (one, _) = lab.host(1)?.attached("c1")?;
         let (_, address) = lab.host(3)?.attached("c3")?;
         one.wait_ping(address)?;
         for (number, count) in [(1, 1), (2, 2), (3, 1)] {
-            lab.host(number)?
-                .wait_connections(count, "established unencrypted fastdp")?;
+            lab.host(number)?.wait_connections(count, "established fastdp")?;
         }
         let ping = start_ping(&one, address)?;
         wait_answers(&ping, 10)?;
@@ -251,60 +251,47 @@ fn foreground_mode_notifies_systemd_and_ends_on_sigterm() {
 #[test]
 #[ignore = "needs root"]
 fn the_fast_path_works_without_tcx() {
-    Plan::mesh(2).trusted().test("clsact", |lab: &Lab| {
-        let launch_without_tcx = |host: &Host, peers: &[&str]| -> Result<()> {
-            let (peer, nick) = (host.peer_name(), host.name());
-            let mut words = vec![
-                "env",
-                "WEAVE_ATTACH=clsact",
-                "weave-ctl",
-                "launch",
-                "--no-restart",
-                "--name",
-                &peer,
-                "--nickname",
-                &nick,
-            ];
-            words.push("--ipalloc-init=consensus=2");
-            words.extend(peers);
-            host.exec(&words)?.ok().map(drop)
-        };
-        let (first, second) = (lab.host(1)?, lab.host(2)?);
-        let address = first.address().to_string();
-        launch_without_tcx(first, &[])?;
-        launch_without_tcx(second, &[&address])?;
-        let ((one, _), (_, target)) = (first.attached("c1")?, second.attached("c2")?);
-        one.wait_ping(target)?;
-        let status = first.weave(&["status"])?.ok()?;
-        ensure!(status.contains("Attach: clsact"), "{status}");
+    let without_tcx = Options::new().env("WEAVE_ATTACH", "clsact");
+    Plan::mesh(2)
+        .trusted()
+        .options(without_tcx)
+        .test("clsact", |lab: &Lab| {
+            let (first, second) = (lab.host(1)?, lab.host(2)?);
+            let address = first.address().to_string();
+            first.launch(&[])?;
+            second.launch(&[&address])?;
+            let ((one, _), (_, target)) = (first.attached("c1")?, second.attached("c2")?);
+            one.wait_ping(target)?;
+            let status = first.weave(&["status"])?.ok()?;
+            ensure!(status.contains("Attach: clsact"), "{status}");
 
-        // The filters outlive the daemon, and a new daemon replaces them without losing a packet.
-        let ping = start_ping(&one, target)?;
-        wait_answers(&ping, 5)?;
-        wait_fast_path(first, second)?;
-        first.kill_daemon()?;
-        wait_answers(&ping, 10).context("traffic stopped without the daemon")?;
-        launch_without_tcx(first, &[])?;
-        wait_answers(&ping, 10).context("traffic stopped after the filters were replaced")?;
-        check_no_loss(ping)?;
+            // The filters outlive the daemon, and a new daemon replaces them without losing a packet.
+            let ping = start_ping(&one, target)?;
+            wait_answers(&ping, 5)?;
+            wait_fast_path(first, second)?;
+            first.kill_daemon()?;
+            wait_answers(&ping, 10).context("traffic stopped without the daemon")?;
+            first.launch(&[])?;
+            wait_answers(&ping, 10).context("traffic stopped after the filters were replaced")?;
+            check_no_loss(ping)?;
 
-        // `reset` removes the filters from the underlay interface, and their qdisc.
-        let filters = || {
-            first
-                .exec(&["tc", "filter", "show", "dev", "eth0", "ingress"])?
-                .ok()
-        };
-        ensure!(filters()?.contains("weave_underlay"), "{}", filters()?);
-        first.weave(&["reset"])?.ok()?;
-        let qdiscs = |host: &Host| host.sh("tc qdisc show dev eth0");
-        ensure!(!qdiscs(first)?.contains("clsact"), "reset left {}", filters()?);
+            // `reset` removes the filters from the underlay interface, and their qdisc.
+            let filters = || {
+                first
+                    .exec(&["tc", "filter", "show", "dev", "eth0", "ingress"])?
+                    .ok()
+            };
+            ensure!(filters()?.contains("weave_underlay"), "{}", filters()?);
+            first.weave(&["reset"])?.ok()?;
+            let qdiscs = |host: &Host| host.sh("tc qdisc show dev eth0");
+            ensure!(!qdiscs(first)?.contains("clsact"), "reset left {}", filters()?);
 
-        // The qdisc stays while another program has a filter there.
-        second.sh("tc filter add dev eth0 egress protocol all prio 7 u32 match u32 0 0")?;
-        second.weave(&["reset"])?.ok()?;
-        ensure!(qdiscs(second)?.contains("clsact"));
-        Ok(())
-    });
+            // The qdisc stays while another program has a filter there.
+            second.sh("tc filter add dev eth0 egress protocol all prio 7 u32 match u32 0 0")?;
+            second.weave(&["reset"])?.ok()?;
+            ensure!(qdiscs(second)?.contains("clsact"));
+            Ok(())
+        });
 }
 
 /// Simulates a rolling upgrade: each daemon in turn is stopped with `--keep-traffic` and launched again.

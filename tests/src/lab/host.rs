@@ -393,11 +393,22 @@ impl Host {
         self.sh(&format!("sysctl -qw {settings}")).map(drop)
     }
 
-    /// Runs `weave-ctl launch` like [`Host::launch`], but through `command`.
+    /// Runs `weave-ctl launch` like [`Host::launch`], but in a mount namespace in which `file` replaces `/etc/hosts`.
     ///
     /// # Errors
     /// If the command fails.
-    pub fn launch_with(&self, mut command: Command, args: &[&str]) -> Result<()> {
+    pub fn launch_with_hosts_file(&self, file: &Path, args: &[&str]) -> Result<()> {
+        let script = r#"mount --bind "$0" /etc/hosts && exec weave-ctl "$@""#;
+        let mut unshare = self.command("unshare")?;
+        unshare.args(["--mount", "sh", "-c", script]).arg(file);
+        self.launch_with(unshare, args)
+    }
+
+    /// Gives the host its key, unless it has one. A test that runs `weave-ctl launch` itself needs this first.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn install_key(&self) -> Result<()> {
         let key_file = self.data_dir().join("weave-credentials.json");
         if let Some(credentials) = &self.credentials
             && !key_file.exists()
@@ -405,6 +416,12 @@ impl Host {
             fs::create_dir_all(self.data_dir())?;
             weave_types::file::replace_private(&key_file, &serde_json::to_vec(credentials)?)?;
         }
+        Ok(())
+    }
+
+    /// Runs `weave-ctl launch` like [`Host::launch`], but through `command`.
+    pub(crate) fn launch_with(&self, mut command: Command, args: &[&str]) -> Result<()> {
+        self.install_key()?;
         let (peer, nick) = (self.peer_name(), self.name());
         command.args(["launch", "--no-restart", "--name", &peer, "--nickname", &nick]);
         self.options.apply(&mut command);

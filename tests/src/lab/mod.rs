@@ -59,7 +59,9 @@ pub struct Plan {
     has_firewall: bool,
     has_keys: bool,
     is_trusted: bool,
-    /// Whether the admin is the last host instead of the first, and is launched with the lab.
+    /// Number of the host that is the admin.
+    admin: u8,
+    /// Whether the admin is the last host, and is launched with the lab.
     has_running_admin: bool,
     is_dual_stack: bool,
     default_options: Options,
@@ -79,6 +81,7 @@ impl Plan {
             has_firewall: true,
             has_keys: true,
             is_trusted: false,
+            admin: 1,
             has_running_admin: false,
             is_dual_stack: false,
             default_options: Options::new(),
@@ -92,6 +95,7 @@ impl Plan {
     /// running already, and is their peer at each launch. The cluster has room for named networks, as after `init`.
     pub fn members(members: u8) -> Self {
         Self {
+            admin: members + 1,
             has_running_admin: true,
             ..Self::mesh(members + 1)
         }
@@ -103,6 +107,14 @@ impl Plan {
         Self {
             line: true,
             ..Self::mesh(hosts)
+        }
+    }
+
+    /// Makes another host than the first the admin. `number` is counted from 1.
+    pub fn admin(self, number: u8) -> Self {
+        Self {
+            admin: number,
+            ..self
         }
     }
 
@@ -222,7 +234,7 @@ impl Lab {
             prefix,
             keep: false,
             hosts: Vec::new(),
-            admin: if plan.has_running_admin { plan.hosts } else { 1 },
+            admin: plan.admin,
         };
         let underlay = lab.underlay();
         netns::create(&underlay)?;

@@ -99,10 +99,11 @@ fn a_server_goes_on_sending_under_its_first_egress_rule() {
     });
 }
 
+/// The cluster is open, because host keys would stop these frames before any policy does.
 #[test]
 #[ignore = "needs root"]
 fn an_address_of_this_host_does_not_open_another_host_that_has_it_too() {
-    Plan::mesh(2).trusted().dual_stack().without_firewall().test("pol-elsewhere", |lab| {
+    Plan::mesh(2).without_keys().dual_stack().without_firewall().test("pol-elsewhere", |lab| {
         let (own, other, shared) = (lab.host(1)?, lab.host(2)?, Ipv4Addr::new(172, 17, 0, 1));
         for host in [own, other] {
             host.sh("ip link add docker0 type bridge && ip address add 172.17.0.1/16 dev docker0 && ip link set docker0 up")?;
@@ -122,10 +123,11 @@ fn an_address_of_this_host_does_not_open_another_host_that_has_it_too() {
     });
 }
 
+/// The cluster is open, because host keys would stop these frames before any policy does.
 #[test]
 #[ignore = "needs root"]
 fn a_denial_holds_for_every_address_of_its_target() {
-    Plan::mesh(2).trusted().dual_stack().test("pol-deny", |lab| {
+    Plan::mesh(2).without_keys().dual_stack().test("pol-deny", |lab| {
         let [evil, _, server] = App::launch_trio(lab)?;
         let (namespace, second) = (server.container.netns(), Ipv4Addr::new(172, 17, 0, 2));
         server

@@ -219,7 +219,7 @@ fn a_directory_publishes_and_withdraws_its_documents() {
             wait_for("the withdrawal", LIMIT, || {
                 Ok((!list(host)?.contains("second")).then_some(()))
             })?;
-            wait_text("applied on h2", || list(host))?;
+            wait_text("applied on h1", || list(host))?;
         }
         Ok(())
     });

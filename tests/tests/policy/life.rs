@@ -168,7 +168,7 @@ fn a_reused_address_does_not_inherit_permissions() {
 fn the_policy_outlives_the_daemon_and_is_repaired() {
     Plan::mesh(2).trusted().dual_stack().test("pol-life", |lab| {
         let ([client, outsider, server], host) = (App::launch_trio(lab)?, lab.host(2)?);
-        apply(host, &only_between("client", "server", 80))?;
+        apply(lab.admin()?, &only_between("client", "server", 80))?;
         let mut listener = server.listen(80)?;
         let long_lived = client.connect(&listener)?;
         let check_enforced = |listener: &_| {

@@ -13,7 +13,7 @@ use weave_tests::process::{LIMIT, wait_for};
 fn check_replies(lab: &Lab) -> Result<()> {
     let [client, outsider, server] = App::launch_trio(lab)?;
     let host = lab.host(2)?;
-    apply(host, &only_between("client", "server", 80))?;
+    apply(lab.admin()?, &only_between("client", "server", 80))?;
 
     // While nothing listens, the client gets the server's TCP reset and its ICMP "port unreachable".
     let refused = client.inside(|| Ok(TcpStream::connect_timeout(&(server.ip, 80).into(), LIMIT)))?;
@@ -105,7 +105,7 @@ fn check_replies(lab: &Lab) -> Result<()> {
     })?;
 
     // A server that is isolated for ingress only receives replies to its own pings, but cannot be pinged.
-    apply(host, &[network_policy("server", "server", json!({}))])?;
+    apply(lab.admin()?, &[network_policy("server", "server", json!({}))])?;
     server.container.wait_ping(outsider.ip)?;
     outsider.container.no_ping(server.ip)
 }
