@@ -253,6 +253,73 @@ fn no_host_routes_between_subnets() {
     });
 }
 
+/// Gives a host a bridge with the subnets of this number, and a container whose default route leads through it, as Docker does.
+/// Returns the container, and the addresses of its server.
+fn bridged(host: &Host, bridge: &str, number: u8) -> Result<(Container, [SocketAddr; 2])> {
+    let container = host.container(&format!("c{number}"))?;
+    let netns = container.netns();
+    let ipv4 = format!("172.{number}.0.");
+    let ipv6 = format!("fd00:{number}::");
+    host.sh(&format!(
+        "ip link add {bridge} up type bridge
+         ip address add {ipv4}1/24 dev {bridge}
+         ip address add {ipv6}1/64 dev {bridge} nodad
+         ip link add veth{number} up master {bridge} type veth peer name eth0 netns {netns}
+         ip -n {netns} link set eth0 up
+         ip -n {netns} address add {ipv4}2/24 dev eth0
+         ip -n {netns} address add {ipv6}2/64 dev eth0 nodad
+         ip -n {netns} route add default via {ipv4}1
+         ip -n {netns} route add default via {ipv6}1"
+    ))?;
+    let addresses = [
+        format!("{ipv4}2:{PORT}").parse()?,
+        format!("[{ipv6}2]:{PORT}").parse()?,
+    ];
+    Ok((container, addresses))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn no_other_interface_of_a_container_leads_into_another_network() {
+    dual_stack(1).test("gw-bridges", |lab| {
+        let host = lab.host(1)?;
+        host.enable_forwarding()?;
+        host.launch(&["--ipalloc-default-subnet=10.32.0.0/13"])?;
+        host.sh("weave-ctl network create shop")?;
+        let (db, db_ip, _db) = serve(host, "db", &[])?;
+        let at_db = port_at(db_ip, PORT);
+        set_gateway(&db, host.sh("weave-ctl expose")?.trim().parse()?)?;
+        let (plugged, at_plugged) = bridged(host, "docker_gwbridge", 18)?;
+        let (web, at_web) = bridged(host, "br-app", 19)?;
+        let _plugged = Server::start(plugged.netns(), PORT, "plugged")?;
+        let _web = Server::start(web.netns(), PORT, "web")?;
+
+        // A bridge without an attached container is like any other network behind the host.
+        reach(web.netns(), &at_db, "db")?;
+        reach(db.netns(), &at_web, "web")?;
+        check_closed(&[(plugged.netns(), &at_db), (db.netns(), &at_plugged)])?;
+
+        host.attach(&web, &["network:shop"])?;
+        wait_for("the bridge to be closed", LIMIT, || {
+            check_closed(&[(web.netns(), &at_db), (db.netns(), &at_web)]).map(Some)
+        })?;
+
+        // Published ports stay open, in both directions.
+        let own = host.ipv4()?;
+        let publish =
+            |port, to| format!("ip daddr {own} meta l4proto {{ tcp, udp }} th dport {port} dnat to {to}");
+        let rules = [publish(8001, at_db[0]), publish(8002, at_web[0])].join("; ");
+        host.sh(&format!(
+            "nft 'table ip published {{ chain in {{ type nat hook prerouting priority -100; {rules}; }}; }}'"
+        ))?;
+        reach(plugged.netns(), &[(own, 8001).into()], "db")?;
+        reach(db.netns(), &[(own, 8002).into()], "web")?;
+
+        host.detach(&web, &["network:shop"])?;
+        reach(web.netns(), &at_db, "db").map(drop)
+    });
+}
+
 /// The exporting host is in the middle of a line, with a machine at each of its two interfaces.
 #[test]
 #[ignore = "needs root"]

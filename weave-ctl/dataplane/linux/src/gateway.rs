@@ -18,7 +18,7 @@ use weave_types::address::IpNetwork;
 
 use super::expose::{Exposed, NamedSubnet};
 use super::firewall::nft::{self, FAMILIES};
-use super::{NetError, Netns, barrier, ipv6};
+use super::{NetError, Netns, barrier, gwbridge, ipv6};
 
 /// Name of the nftables tables.
 pub(crate) const TABLE: &str = "weave";
@@ -141,7 +141,7 @@ fn comment(cidr: IpNetwork, purpose: Use) -> String {
 }
 
 /// Replaces the rules with those for these addresses of the bridge. Packets to addresses within `local` are not
-/// masqueraded.
+/// masqueraded. `secondary` is the result of [`crate::secondary::devices`].
 ///
 /// # Errors
 /// If `nft` is missing or fails. The previous rules then stay in place.
@@ -150,6 +150,7 @@ pub async fn apply(
     bridges: &Bridges,
     exposed: &[Exposed],
     local: &[IpNetwork],
+    secondary: &BTreeSet<String>,
 ) -> Result<(), NetError> {
     let mut names = [&bridges.weave, &bridges.docker].into_iter();
     if let Some(name) = names.find(|name| !name.is_empty() && !nft::is_safe_name(name)) {
@@ -171,6 +172,7 @@ pub async fn apply(
         let table = Table {
             family,
             bridges,
+            secondary,
             subnets: subnets(&exposed),
             named: exposed.iter().flat_map(|one| &one.named).copied().collect(),
         };
@@ -237,6 +239,7 @@ pub async fn clear(ns: &Netns) -> Result<(), NetError> {
 struct Table<'a> {
     family: &'static str,
     bridges: &'a Bridges,
+    secondary: &'a BTreeSet<String>,
     subnets: Vec<Subnet>,
     named: BTreeSet<NamedSubnet>,
 }
@@ -284,8 +287,30 @@ impl Table<'_> {
         rules
     }
 
-    fn filters(&self) -> String {
+    /// Returns the rules that keep attached containers from bypassing their networks through another interface, at either end
+    /// of a connection. They match whole devices, because a container can take a neighbour's addresses on most bridges.
+    fn between_containers(&self) -> String {
         let Bridges { weave, docker, .. } = self.bridges;
+        // Docker's usual bridges are closed before the daemon has seen a container there, and also while it is down.
+        let usual = [docker.as_str(), gwbridge::NAME];
+        let mut devices = BTreeSet::from(usual);
+        devices.extend(self.secondary.iter().map(String::as_str));
+        devices.retain(|name| nft::is_safe_name(name));
+        let quoted = Vec::from_iter(devices.iter().map(|name| format!("\"{name}\"")));
+        let devices = quoted.join(", ");
+        let mut rules = format!(
+            "iifname {{ {devices} }} oifname \"{weave}\" jump translated\n\
+             iifname \"{weave}\" oifname {{ {devices} }} jump translated\n"
+        );
+        // As in Weave Net, not even a translated connection leads in from there.
+        if !docker.is_empty() && docker != weave {
+            let _ = writeln!(rules, "iifname \"{docker}\" oifname \"{weave}\" drop");
+        }
+        rules
+    }
+
+    fn filters(&self) -> String {
+        let weave = &self.bridges.weave;
         let service = Text(SERVICE);
         let trusted = Text(TRUSTED);
         let (redirect, discovery) = match self.family {
@@ -295,11 +320,7 @@ impl Table<'_> {
                 "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
             ),
         };
-        let from_docker = if docker.is_empty() || docker == weave {
-            String::new()
-        } else {
-            format!("iifname \"{docker}\" oifname \"{weave}\" drop")
-        };
+        let between_containers = self.between_containers();
         let all = |field, verdict: &str| self.each(field, |_| verdict);
         let forwarded = self.each("daddr", |access| match access {
             Use::Service => "drop",
@@ -314,7 +335,7 @@ impl Table<'_> {
                 ),
             ),
             ("inbound", self.inbound()),
-            ("translated", "ct status dnat accept\ndrop".to_owned()),
+            ("translated", "ct status dnat return\ndrop".to_owned()),
             // Network policy knows containers by their addresses, which nobody outside may borrow.
             ("not_container", all("saddr", "drop")),
             (
@@ -364,7 +385,7 @@ impl Table<'_> {
                 format!(
                     "iifname \"{weave}\" oifname \"{weave}\" ct state invalid notrack\n\
                      iifname \"{weave}\" oifname \"{weave}\" ct status dnat jump inbound\n\
-                     iifname \"{weave}\" oifname \"{weave}\" accept\n{from_docker}\n\
+                     iifname \"{weave}\" oifname \"{weave}\" accept\n{between_containers}\
                      oifname \"{weave}\" goto to_containers\n\
                      iifname \"{weave}\" jump from_containers"
                 ),
@@ -486,8 +507,9 @@ mod tests {
             exposed("10.99.0.1/24", false),
             exposed("fd77::5/64", true),
         ];
+        let secondary = BTreeSet::new();
         for _ in 0..2 {
-            apply(ns, &bridges(), &all, &[]).await.unwrap();
+            apply(ns, &bridges(), &all, &[], &secondary).await.unwrap();
             let rules = list(ns).await;
             assert_eq!(listed_uses(&rules, all[0].cidr), all[0].uses);
             assert_eq!(rules.matches("masquerade").count(), 4, "{rules}");
@@ -505,16 +527,16 @@ mod tests {
             assert_eq!(rules.matches(separate).count(), 2, "for each family: {rules}");
         }
         let local = ["10.32.0.0/13", "10.44.0.0/14"].map(|c| c.parse().unwrap());
-        apply(ns, &bridges(), &all, &local).await.unwrap();
+        apply(ns, &bridges(), &all, &local, &secondary).await.unwrap();
         let rules = list(ns).await;
         assert!(
             rules.contains("ip daddr { 10.32.0.0/13, 10.44.0.0/14 } return"),
             "{rules}"
         );
         // Masquerading of a subnet remains while one of its addresses requires it.
-        apply(ns, &bridges(), &all[..1], &[]).await.unwrap();
+        apply(ns, &bridges(), &all[..1], &[], &secondary).await.unwrap();
         assert_eq!(list(ns).await.matches("masquerade").count(), 2);
-        apply(ns, &bridges(), &[], &[]).await.unwrap();
+        apply(ns, &bridges(), &[], &[], &secondary).await.unwrap();
         assert!(
             !list(ns).await.contains("ct "),
             "a closed bridge needs no connection tracking"

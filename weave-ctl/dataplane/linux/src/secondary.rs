@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use weave_types::address::IpNetwork;
 
 use crate::identity::Identity;
-use crate::link::Link;
+use crate::link::{Link, container_bridges};
 use crate::marks::Mark;
 use crate::{NetError, Netlink, Netns, bridge};
 
@@ -107,6 +107,23 @@ pub async fn release(nl: &Netlink, port: &Link) -> Result<(), NetError> {
 #[must_use]
 pub fn is_secondary(link: &Link) -> bool {
     link.marks.contains(&Mark::Secondary)
+}
+
+/// Returns the names of the devices at which the host routes the packets of secondary ports: their bridges, or the ports
+/// themselves. A bridge with a network card is left out, because its containers count as machines on that network. `links`
+/// are all devices of the host, and `docker` is the name of Docker's bridge.
+#[must_use]
+pub fn devices(links: &[Link], docker: &str) -> BTreeSet<String> {
+    let bridges = Vec::from_iter(container_bridges(links, docker));
+    let mut names = BTreeSet::new();
+    for port in links.iter().filter(|link| is_secondary(link)) {
+        let device = match port.master {
+            Some(master) => bridges.iter().copied().find(|bridge| bridge.index == master),
+            None => Some(port),
+        };
+        names.extend(device.map(|device| device.name.clone()));
+    }
+    names
 }
 
 /// Returns the secondary ports that lead into a container without a weave interface. `links` are all devices of the host.

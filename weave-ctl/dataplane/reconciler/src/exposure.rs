@@ -1,5 +1,6 @@
 //! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request (control.md 7.4).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,7 +10,8 @@ use weave_api_types::service::HostAddress;
 use weave_linux::barrier::Marking;
 use weave_linux::expose::{self, Exposed, Masquerade};
 use weave_linux::gateway::{self, Bridges, Use};
-use weave_linux::{NetError, Netlink, barrier, ipv6};
+use weave_linux::link::Link;
+use weave_linux::{NetError, Netlink, barrier, ipv6, secondary};
 use weave_node::{AddressUse, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_store::Store;
@@ -70,6 +72,8 @@ pub(crate) struct Exposure {
     published: watch::Sender<Vec<Exposed>>,
     /// Address ranges of this host for which traffic from outside is not masqueraded (`--no-masq-local`).
     local: Mutex<Vec<Cidr>>,
+    /// Devices that lead to the other interfaces of attached containers.
+    secondary: Mutex<BTreeSet<String>>,
     /// Firewall rules as the kernel listed them after they were installed.
     rules: Mutex<Option<String>>,
     /// Whether the latest installation has failed, so that `rules` may not be the wanted ones.
@@ -108,6 +112,8 @@ impl Exposure {
         store: &Arc<Store>,
         list: Vec<Exposed>,
     ) -> Self {
+        // If this fails, the first reconciliation lists them again.
+        let links = nl.links().await.unwrap_or_default();
         let exposure = Self {
             nl: nl.clone(),
             node: node.clone(),
@@ -125,6 +131,7 @@ impl Exposure {
             list: Mutex::new(list.clone()),
             published: watch::Sender::new(list.clone()),
             local: Mutex::default(),
+            secondary: Mutex::new(secondary::devices(&links, &config.options.docker_bridge)),
             rules: Mutex::default(),
             has_failed: AtomicBool::new(false),
             support: Mutex::default(),
@@ -223,6 +230,20 @@ impl Exposure {
             *self.local.lock().await = before;
         }
         applied
+    }
+
+    /// Adapts the rules to the secondary ports among the host's devices. [`Self::repair_rules`] retries after a failure.
+    pub(crate) async fn adapt(&self, links: &[Link]) -> Result<(), NetError> {
+        let devices = secondary::devices(links, &self.bridges.docker);
+        if *self.secondary.lock().await == devices {
+            return Ok(());
+        }
+        let list = self.list.lock().await;
+        *self.secondary.lock().await = devices;
+        if list.is_empty() {
+            return Ok(());
+        }
+        self.apply(&list).await
     }
 
     /// Takes the named networks of each address from the node's table, which must be complete. Returns whether they have
@@ -325,7 +346,8 @@ impl Exposure {
     async fn apply_rules(&self, addresses: &[Exposed]) -> Result<(), NetError> {
         let local: Vec<IpNetwork> = self.local.lock().await.iter().copied().map(Into::into).collect();
         let local = ipv6::complete(self.ipv6, &local);
-        gateway::apply(self.nl.ns(), &self.bridges, addresses, &local).await?;
+        let secondary = self.secondary.lock().await.clone();
+        gateway::apply(self.nl.ns(), &self.bridges, addresses, &local, &secondary).await?;
         let installed = barrier::install_marking(self.nl.ns(), &self.bridges, addresses).await;
         if addresses.is_empty() {
             // Removing a table shows nothing about the kernel.

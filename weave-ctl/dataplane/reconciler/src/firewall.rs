@@ -85,6 +85,10 @@ pub(crate) async fn follow(host: Arc<Shared>) {
     loop {
         let Wanted { links, ranges, peers } = wanted.borrow_and_update().clone();
         if !links.is_empty() {
+            if let Err(error) = host.exposure.adapt(&links).await {
+                let fault = "the firewall rules between weave and other bridges are out of date";
+                host.repairs.add("rules", fault, Err(error));
+            }
             host.firewall.port_rules.adapt(&links, peers).await;
             host.firewall.traffic_rules.adapt(&links).await;
         }

@@ -1,4 +1,5 @@
-//! Finds the [secondary ports](weave_linux::secondary) of attached containers, counts their flows, and tells the node of them.
+//! Finds the [secondary ports](weave_linux::secondary) of attached containers, counts their flows, and tells the node and the
+//! firewall of them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -210,6 +211,12 @@ impl SecondaryPorts {
     }
 
     async fn tell(&mut self, host: &Shared) {
+        // The firewall must not wait for the next reconciliation, which only makes up for a failure here.
+        if self.told.ports != self.found.ports
+            && let Ok(links) = host.nl.links().await
+        {
+            host.firewall.adapt(&links);
+        }
         if self.told != self.found {
             self.told.clone_from(&self.found);
             host.node
