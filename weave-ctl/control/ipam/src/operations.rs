@@ -8,10 +8,12 @@ use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::{Address, Cidr, CidrError, Range};
 use weave_types::name::PeerName;
+use weave_types::network::NetworkName;
 
 use super::adopt::{Adopted, Adoption};
 use super::allocator::Allocator;
 use super::message::Unicast;
+use super::quota::covers;
 use super::space::single;
 use crate::OwnerKind;
 
@@ -93,6 +95,9 @@ pub enum IpamError {
         "this host has a scope, so it cannot choose {0} outside its own networks: omit the address, or run 'weave grant {1} --address {0}' on an admin"
     )]
     OutOfScope(Cidr, String),
+    /// Named network that is outside this host's scope, and the nickname of the host.
+    #[error("the network {0} is outside this host's scope: run 'weave grant {1} --network {0}' on an admin")]
+    NetworkOutOfScope(NetworkName, String),
     /// Peer that another host is removing at the same time.
     #[error(
         "{1} is taking over from {0} at this moment, or has just done so; run rmpeer on one host only, and see \
@@ -298,6 +303,11 @@ impl Allocator {
 
     /// Returns the error for a further address of a subnet, if no donor would give it to this host.
     fn limit_error(&self, wanted: Cidr) -> Option<IpamError> {
+        let mut forbidden = self.networks_out_of_scope(self.config.name);
+        if let Some(network) = forbidden.find(|network| covers(network.subnet.range(), wanted.range())) {
+            let nickname = self.config.nickname.clone();
+            return Some(IpamError::NetworkOutOfScope(network.name.clone(), nickname));
+        }
         if !self.may_choose(self.config.name, wanted.range()) {
             return Some(IpamError::OutOfScope(
                 wanted.network(),

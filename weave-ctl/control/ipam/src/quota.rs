@@ -4,7 +4,7 @@
 use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range, ipv4};
 use weave_types::name::PeerName;
-use weave_types::network::{self, Entry};
+use weave_types::network::{self, Entry, Network};
 
 use super::allocator::Allocator;
 use super::space::{single, span};
@@ -13,6 +13,11 @@ use super::space::{single, span};
 const MAX_PREFIX_LEN: u8 = 24;
 /// Number of ring entries from which a member gets no further one.
 const MAX_ENTRIES: usize = 8192;
+
+/// Returns whether one range includes all of another.
+pub(super) fn covers(outer: Range, inner: Range) -> bool {
+    outer.start <= inner.start && inner.end <= outer.end
+}
 
 impl Allocator {
     /// Returns the subnets of which a member owns at most half: the range, the default subnet, the pool and the named networks.
@@ -72,7 +77,6 @@ impl Allocator {
         else {
             return true;
         };
-        let covers = |outer: Range, inner: Range| outer.start <= inner.start && inner.end <= outer.end;
         let default = self.source_of(self.config.default_subnet);
         let own = self
             .networks
@@ -103,17 +107,23 @@ impl Allocator {
         subnet.is_some_and(|subnet| self.space.count_free(subnet.range()) < self.block_size(subnet) / 4)
     }
 
+    /// Returns the named networks that are outside a member's scope.
+    pub(super) fn networks_out_of_scope(&self, host: PeerName) -> impl Iterator<Item = &Network> {
+        let member = self.members().and_then(|members| members.get(host));
+        let networks = self.networks.in_force().map(|entry| &entry.network);
+        networks.filter(move |network| {
+            member.is_some_and(|member| !member.may_use_network(network.name.as_str()))
+        })
+    }
+
     /// Returns whether a host may get a block: within its quota, and in no network outside its scope.
     pub(super) fn may_receive(&self, host: PeerName, block: Range) -> bool {
         let Some(members) = self.members() else {
             return true;
         };
-        let Some(member) = members.get(host) else {
-            return false;
-        };
-        let networks = self.networks.in_force().map(|entry| &entry.network);
-        let mut concerned = networks.filter(|network| network.subnet.range().overlaps(block));
-        concerned.all(|network| member.may_use_network(network.name.as_str()))
+        let mut forbidden = self.networks_out_of_scope(host);
+        members.get(host).is_some()
+            && !forbidden.any(|network| network.subnet.range().overlaps(block))
             && self.exceeded_quota(host, block).is_none()
     }
 }
