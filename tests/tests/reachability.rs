@@ -1,23 +1,84 @@
 //! Short reachability test: random configurations, compared with a reference model. `cargo xtask soak --only
 //! reachability` runs the long version.
 
+use std::collections::BTreeSet;
 use std::io::Write as _;
 
+use anyhow::{Result, ensure};
+use weave_tests::reachability::Feature::{
+    self, Cni, Docker0, Export, Import, Member, NoFastPath, Password, PluginBesideExpose, Policy, Route,
+    Sandbox, ScopeBlocks, ScopeRefuses, TrustedFastPath,
+};
 use weave_tests::reachability::{self, Summary};
 
-/// The first has CNI, host keys, a host without the fast path, and masqueraded connections to a container's `eth0`. The second has
-/// Docker, a password, routes and a sandbox.
-const DEFAULT_SEEDS: &str = "17,16";
+/// A seed, and the features for which it was chosen.
+struct Case {
+    seed: u64,
+    features: &'static [Feature],
+}
 
-/// The environment variable `WEAVE_REACHABILITY_SEEDS` selects other seeds, separated by commas.
+const MEMBER: Case = Case {
+    seed: 1796,
+    features: &[
+        Member,
+        TrustedFastPath,
+        PluginBesideExpose,
+        Docker0,
+        Sandbox,
+        Policy,
+        Export,
+    ],
+};
+const SCOPED_MEMBER: Case = Case {
+    seed: 791,
+    features: &[ScopeBlocks, ScopeRefuses, Cni, Export, Import],
+};
+const PASSWORD: Case = Case {
+    seed: 1030,
+    features: &[Password, NoFastPath, Cni, Docker0, Policy, Route],
+};
+
+fn run(seed: u64) {
+    let mut summary = Summary::default();
+    let name = format!("reach{seed}");
+    reachability::plan().test(&name, |lab| reachability::run(lab, seed, &mut summary));
+    // `eprintln!` cannot be used, because the test harness hides its output.
+    let _ignored = writeln!(std::io::stderr(), "seed {seed}: {summary}");
+}
+
+/// The environment variable `WEAVE_REACHABILITY_SEEDS` gives this test other seeds, separated by commas.
 #[test]
 #[ignore = "needs root"]
-fn only_what_the_model_allows_is_reachable() {
-    let seeds = std::env::var("WEAVE_REACHABILITY_SEEDS").unwrap_or_else(|_| DEFAULT_SEEDS.to_owned());
-    let mut summary = Summary::default();
+fn a_member_with_dockers_plugin_and_expose_follows_the_model() -> Result<()> {
+    let seeds = std::env::var("WEAVE_REACHABILITY_SEEDS").unwrap_or_else(|_| MEMBER.seed.to_string());
     for seed in seeds.split(',') {
-        reachability::plan().test("reach", |lab| reachability::run(lab, seed.parse()?, &mut summary));
+        run(seed.parse()?);
     }
-    // `eprintln!` cannot be used, because the test harness hides its output.
-    let _ignored = writeln!(std::io::stderr(), "{summary}");
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_member_with_a_scope_follows_the_model() {
+    run(SCOPED_MEMBER.seed);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_cluster_with_a_password_follows_the_model() {
+    run(PASSWORD.seed);
+}
+
+#[test]
+fn the_seeds_draw_what_they_were_chosen_for() -> Result<()> {
+    for Case { seed, features } in [MEMBER, SCOPED_MEMBER, PASSWORD] {
+        let wanted = BTreeSet::from_iter(features.iter().copied());
+        let drawn = reachability::coverage(seed)?;
+        let missing = Vec::from_iter(wanted.difference(&drawn));
+        ensure!(
+            missing.is_empty(),
+            "seed {seed} no longer draws {missing:?}: look for another with `reachability::coverage`"
+        );
+    }
+    Ok(())
 }

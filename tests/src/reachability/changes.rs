@@ -1,10 +1,16 @@
 //! Changes of a configuration: how they are drawn, and what they mean. [`super::site`] has their commands.
+//!
+//! No draw may depend on which addresses weave allocates, or [`super::coverage`] would see other changes than the lab.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
+use anyhow::Result;
+
+use super::PER_LAB;
 use super::config::{
-    AttachMethod, BRIDGED, Config, Container, Firewall, HOSTS, METADATA, NAMES, NAMESPACES, NETWORKS, PORTS,
-    PUBLIC, Presence, SUBNETS, Service, ServiceKind, in_subnet, is_named, lan, on_docker0, uplink,
+    ADMIN, AttachMethod, BRIDGED, Config, Container, FLOATING, Firewall, HOSTS, INTERNAL, MEMBER, METADATA,
+    Membership, NAMES, NAMESPACES, NETWORKS, PORTS, PROJECT, PUBLIC, Presence, SUBNETS, Service, ServiceKind,
+    in_subnet, is_named, lan, on_docker0, on_gwbridge, uplink,
 };
 use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
 use crate::random::Random;
@@ -46,11 +52,32 @@ pub(super) enum Change {
     Restart {
         is_killed: bool,
     },
-    /// Revokes the second host. This cannot be undone, so it is the last change of a lab.
+    /// Revokes the member. This cannot be undone, so it is the last change of a lab.
     Revoke,
 }
 
+/// Place in which the changes of a seed are made.
+pub(super) trait Stage {
+    /// Returns the configuration that the changes so far have made.
+    fn config(&self) -> &Config;
+    /// Makes a change on a host, or tries one that the host may not make.
+    fn change(&mut self, host: usize, change: &Change) -> Result<()>;
+    /// Examines the present configuration. `seed` is for the random choices of that.
+    fn examine(&mut self, seed: u64) -> Result<()>;
+}
+
 impl Config {
+    /// Returns whether a host may make a change (docs/reference/hosts.md). Otherwise its command must fail, without any effect.
+    pub fn permits(&self, host: usize, change: &Change) -> bool {
+        match change {
+            Change::ApplyPolicy(..) | Change::DeletePolicy(_) => {
+                host == ADMIN || self.membership != Membership::Keys
+            }
+            Change::Expose { subnet, .. } => self.may_join(host, *subnet),
+            _ => true,
+        }
+    }
+
     /// Records a change. Addresses that weave allocates are entered afterwards.
     pub fn apply(&mut self, host: usize, change: &Change) {
         let this = &mut self.hosts[host];
@@ -117,23 +144,68 @@ impl Dice {
 
     /// Returns a configuration with only what is chosen at launch.
     pub fn launch_options(&mut self) -> Config {
+        let membership = match self.random.below(100) {
+            0..15 => Membership::Open,
+            15..30 => Membership::Password,
+            _ => Membership::Keys,
+        };
         let mut config = Config {
-            has_password: self.random.chance(30),
+            membership,
             ..Config::default()
         };
+        if membership == Membership::Keys {
+            config.is_trusted = self.random.chance(50);
+            config.scope = self.maybe(40, SUBNETS.into_iter().filter(|subnet| is_named(*subnet)));
+        }
         // An engine and its containers take several times as long to start.
-        config.hosts[0].has_engine = self.random.chance(20);
+        config.hosts[MEMBER].has_engine = self.random.chance(30);
         for host in &mut config.hosts {
             host.no_fastdp = self.random.chance(15);
         }
         config
     }
 
-    /// Returns a change that is possible in this configuration, and its host.
-    pub fn change(&mut self, config: &Config) -> (usize, Change) {
+    /// Takes a stage that has the [`Self::launch_options`] through all configurations of the seed.
+    pub fn play(&mut self, stage: &mut impl Stage) -> Result<()> {
+        for host in HOSTS {
+            if let Some(firewall) = self.firewall(stage.config(), host) {
+                stage.change(host, &firewall)?;
+            }
+            // Docker turns forwarding on, and many users expose each host right after the launch.
+            let forwards = stage.config().hosts[host].has_engine || self.random.chance(70);
+            stage.change(host, &Change::Forwarding(forwards))?;
+            if self.random.chance(35) {
+                let expose = Change::Expose {
+                    subnet: 0,
+                    without_masquerade: false,
+                };
+                stage.change(host, &expose)?;
+            }
+        }
+        for number in 1..=PER_LAB {
+            // The first four changes attach containers.
+            let count = if number == 1 { 7 } else { 2 + self.random.below(3) };
+            for _ in 0..count {
+                let (host, change) = self.change(stage.config());
+                stage.change(host, &change)?;
+            }
+            stage.examine(self.random.below(1 << 32))?;
+        }
+        if stage.config().membership == Membership::Keys {
+            stage.change(ADMIN, &Change::Revoke)?;
+            stage.examine(self.random.below(1 << 32))?;
+        }
+        Ok(())
+    }
+
+    /// Returns a change that is possible in this configuration, and its host. Half of those that aren't permitted are kept.
+    fn change(&mut self, config: &Config) -> (usize, Change) {
         loop {
             let host = self.random.below(2) as usize;
-            if let Some(change) = self.try_change(config, host) {
+            let Some(change) = self.try_change(config, host) else {
+                continue;
+            };
+            if config.permits(host, &change) || self.random.chance(50) {
                 return (host, change);
             }
         }
@@ -153,6 +225,7 @@ impl Dice {
         let holds_gateway =
             |container: &Container| container.method == AttachMethod::Cni && is_named(container.subnets[0]);
         let may_leave = |container: &&Container| !is_target(container) && !holds_gateway(container);
+        let may_have_address = this.subnets[subnet].is_open() || this.has_weave_services();
         Some(match self.random.below(100) {
             _ if config.containers.len() < 4 => self.attach(config, host)?,
             0..6 if config.containers.len() < MAX_CONTAINERS => self.attach(config, host)?,
@@ -169,7 +242,7 @@ impl Dice {
                 subnet,
                 without_masquerade: self.random.chance(25),
             },
-            24..31 if this.subnets[subnet].address.is_some() => Change::Hide { subnet },
+            24..31 if may_have_address && config.may_join(host, subnet) => Change::Hide { subnet },
             31..53 => self.service(config, host)?,
             53..61 => Change::RemoveService(*self.pick(&this.services)?),
             61..81 => Change::ApplyPolicy(self.random.below(MAX_POLICIES) as usize, self.policy(config)?),
@@ -183,7 +256,7 @@ impl Dice {
         })
     }
 
-    pub fn firewall(&mut self, config: &Config, host: usize) -> Option<Change> {
+    fn firewall(&mut self, config: &Config, host: usize) -> Option<Change> {
         let firewall = self.pick([Firewall::None, Firewall::Docker, Firewall::Ufw])?;
         (!config.hosts[host].has_engine).then_some(Change::Firewall(firewall))
     }
@@ -197,23 +270,34 @@ impl Dice {
         self.pick(used.chain(SUBNETS)).unwrap_or_default()
     }
 
-    /// Returns the subnets of a new container: `first`, and sometimes another one.
-    fn subnets(&mut self, first: usize, method: AttachMethod) -> Vec<usize> {
+    /// Returns the subnets of a new container: `first`, and sometimes another one that its host may join.
+    fn subnets(&mut self, config: &Config, host: usize, first: usize, method: AttachMethod) -> Vec<usize> {
         let is_possible = |second: &usize| match method {
             AttachMethod::Command | AttachMethod::Proxy => *second != first,
             AttachMethod::Plugin => NETWORKS[*second] != NETWORKS[first],
             AttachMethod::Cni => false,
         };
         let mut subnets = vec![first];
-        subnets.extend(self.maybe(30, SUBNETS.into_iter().filter(is_possible)));
+        let permitted = SUBNETS
+            .into_iter()
+            .filter(|second| config.may_join(host, *second));
+        subnets.extend(self.maybe(30, permitted.filter(is_possible)));
         subnets.sort_unstable();
         subnets
     }
 
     fn attach(&mut self, config: &Config, host: usize) -> Option<Change> {
         let (this, subnet) = (&config.hosts[host], self.subnet(config));
+        if !config.may_join(host, subnet) {
+            return None;
+        }
         let method = if this.has_engine {
-            self.pick([AttachMethod::Command, AttachMethod::Proxy, AttachMethod::Plugin])?
+            self.pick([
+                AttachMethod::Command,
+                AttachMethod::Proxy,
+                AttachMethod::Plugin,
+                AttachMethod::Plugin,
+            ])?
         } else {
             self.pick([
                 AttachMethod::Command,
@@ -223,20 +307,35 @@ impl Dice {
             ])?
         };
         self.containers_drawn += 1;
-        let has_eth0 =
-            matches!(method, AttachMethod::Command | AttachMethod::Proxy) && self.random.chance(50);
+        let subnets = self.subnets(config, host, subnet, method);
+        let last = 100 + self.containers_drawn as u8;
+        let eth0 = match method {
+            AttachMethod::Command | AttachMethod::Proxy => self.random.chance(50).then(|| on_docker0(last)),
+            AttachMethod::Plugin => {
+                let has_exit = subnets.iter().any(|subnet| NETWORKS[*subnet] != INTERNAL);
+                has_exit.then(|| on_gwbridge(last))
+            }
+            AttachMethod::Cni => None,
+        };
+        // A member with a scope mostly runs what it is meant to.
+        let has_scope = host == MEMBER && config.scope.is_some();
+        let namespace = if has_scope && self.random.chance(40) {
+            PROJECT
+        } else {
+            self.pick(NAMESPACES)?
+        };
         Some(Change::Attach(Container {
             number: self.containers_drawn,
             host,
             method,
             app: self.pick(APPS)?,
-            subnets: self.subnets(subnet, method),
+            subnets,
             is_limited: self.random.chance(20),
-            namespace: self.pick(NAMESPACES)?,
+            namespace,
             name: self.pick(NAMES)?,
             may_float: self.random.chance(30),
             addresses: Vec::new(),
-            eth0: has_eth0.then(|| on_docker0(100 + self.containers_drawn as u8)),
+            eth0,
             sandbox: self.random.chance(20).then(|| self.sandbox(subnet)),
         }))
     }
@@ -273,7 +372,8 @@ impl Dice {
         let is_free = |port: &u16| this.services.iter().all(|service| service.port != *port);
         let port = self.pick(SERVICE_PORTS.into_iter().filter(is_free))?;
         let kind = self.pick([Export, Export, Import, Import, Route, Route, Published])?;
-        let container = self.pick(config.containers.values())?;
+        let is_in_reach = |container: &&Container| config.may_join(host, container.subnets[0]);
+        let container = self.pick(config.containers.values().filter(is_in_reach))?;
         let mut naming = self.pick([Naming::Ipv4, Naming::Ipv6, Naming::Both, Naming::Both])?;
         let mut target = SocketAddrV4::new(container.addresses[0], self.pick(PORTS)?);
         match kind {
@@ -284,7 +384,12 @@ impl Dice {
             Import => target.set_ip(self.pick([lan(0), lan(1), Ipv4Addr::LOCALHOST, *target.ip()])?),
             Route => {
                 let import = self.pick(other.services.iter().filter(|service| service.kind == Import))?;
-                let address = self.pick(other.subnets.iter().filter_map(|own| own.address))?;
+                let may_have_address = |subnet: &usize| *subnet == 0 || other.subnets[*subnet].is_open();
+                let subnets = SUBNETS.into_iter().filter(may_have_address);
+                let subnet = self.pick(subnets.filter(|subnet| config.may_join(host, *subnet)))?;
+                let address = other.subnets[subnet]
+                    .address
+                    .unwrap_or(in_subnet(subnet, FLOATING));
                 target = SocketAddrV4::new(address, import.port);
             }
             Export | Published => {}

@@ -7,15 +7,21 @@
 //!               └─ containers in four subnets ─┘          their default route is their host, if it has an address
 //! ```
 //!
-//! Some containers also have an `eth0` on `docker0`, which masquerades; their default route then leads there. For `Host(n)`,
-//! `Lan(n)` also plays a server on the internet and the cloud's metadata service.
+//! Some containers also have an `eth0` on one of Docker's bridges, which masquerade: `docker_gwbridge` for those of the plugin,
+//! otherwise `docker0`. Their default route then leads there. For `Host(n)`, `Lan(n)` also plays a server on the internet and
+//! the cloud's metadata service.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use super::rules::{App, End, Policy};
+use super::rules::{App, End, NO_APP, Policy};
 
-pub(super) const HOSTS: [usize; 2] = [0, 1];
+/// Host that creates the cluster.
+pub(super) const ADMIN: usize = 0;
+/// Host that joins. Only this one runs Docker, or has a scope.
+pub(super) const MEMBER: usize = 1;
+pub(super) const HOSTS: [usize; 2] = [ADMIN, MEMBER];
+/// The first is the default subnet.
 pub(super) const SUBNETS: [usize; 4] = [0, 1, 2, 3];
 /// Network of each subnet.
 pub(super) const NETWORKS: [&str; 4] = [DEFAULT, DEFAULT, NAMED, INTERNAL];
@@ -28,13 +34,17 @@ pub(super) const INTERNAL: &str = "back";
 /// Ports at which every node has a TCP and a UDP server.
 pub(super) const PORTS: [u16; 2] = [80, 81];
 /// Namespaces of containers; the first is that of containers without a project.
-pub(super) const NAMESPACES: [&str; 3] = ["default", "shop", "wiki"];
+pub(super) const NAMESPACES: [&str; 3] = ["default", PROJECT, "wiki"];
+/// The only project of a member with a scope.
+pub(super) const PROJECT: &str = "shop";
 /// Names of containers in WeaveDNS.
 pub(super) const NAMES: [&str; 2] = ["x", "y"];
 /// Last byte of an address in each subnet that nobody is given.
 pub(super) const FLOATING: u8 = 251;
 /// Address of each host on Docker's bridge.
 pub(super) const DOCKER0: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
+/// Address of a host with an engine on `docker_gwbridge`.
+pub(super) const GWBRIDGE: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 1);
 /// Address of each [`Node::Bridged`], above those that an engine allocates.
 pub(super) const BRIDGED: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 200);
 /// Address of a server on the internet.
@@ -74,8 +84,19 @@ pub(super) fn on_docker0(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(172, 17, 0, last)
 }
 
-pub(super) fn is_on_docker0(ip: Ipv4Addr) -> bool {
-    on_docker0(ip.octets()[3]) == ip
+/// Returns an address on `docker_gwbridge`.
+pub(super) fn on_gwbridge(last: u8) -> Ipv4Addr {
+    Ipv4Addr::new(172, 18, 0, last)
+}
+
+/// Returns the host's address on the bridge of Docker that an address is on.
+pub(super) fn docker_gateway(ip: Ipv4Addr) -> Option<Ipv4Addr> {
+    let is_neighbour = |gateway: &Ipv4Addr| gateway.octets()[..3] == ip.octets()[..3];
+    [DOCKER0, GWBRIDGE].into_iter().find(is_neighbour)
+}
+
+pub(super) fn is_on_docker_bridge(ip: Ipv4Addr) -> bool {
+    docker_gateway(ip).is_some()
 }
 
 /// Returns an address of one of weave's subnets, which have 24 bits.
@@ -139,7 +160,7 @@ pub(super) struct Container {
     pub may_float: bool,
     /// Addresses that weave has allocated.
     pub addresses: Vec<Ipv4Addr>,
-    /// Address on Docker's bridge. An engine replaces it with one of its own choice.
+    /// Address on a bridge of Docker. An engine replaces it with one of its own choice.
     pub eth0: Option<Ipv4Addr>,
     /// Rules of the label `weave.egress`.
     pub sandbox: Option<Policy>,
@@ -225,12 +246,24 @@ impl Host {
     }
 }
 
+/// How the hosts know that they belong together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Membership {
+    #[default]
+    Open,
+    Password,
+    /// [`MEMBER`] has joined with a token of [`ADMIN`].
+    Keys,
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Config {
-    pub has_password: bool,
-    /// Whether the hosts have keys. Both are admins.
-    pub has_keys: bool,
-    /// Whether the first host has revoked the second.
+    pub membership: Membership,
+    /// Whether the hosts' network is in `--trusted-subnets`, so that the fast path needs no ESP.
+    pub is_trusted: bool,
+    /// If the member is limited to [`PROJECT`], the subnet of the one named network that it has been granted.
+    pub scope: Option<usize>,
+    /// Whether the admin has revoked the member.
     pub is_revoked: bool,
     pub hosts: [Host; 2],
     pub containers: BTreeMap<usize, Container>,
@@ -258,7 +291,8 @@ impl Config {
             }
             Node::Host(host) => {
                 let on_bridge = self.hosts[host].subnets.iter().filter_map(|own| own.address);
-                on_bridge.chain([uplink(host), DOCKER0]).collect()
+                let gwbridge = self.hosts[host].has_engine.then_some(GWBRIDGE);
+                on_bridge.chain([uplink(host), DOCKER0]).chain(gwbridge).collect()
             }
             Node::Lan(host) => vec![lan(host), PUBLIC, METADATA],
             Node::Bridged(_) => vec![BRIDGED],
@@ -273,10 +307,10 @@ impl Config {
         }
     }
 
-    /// Returns whether an address has an IPv6 twin. The engine's bridge network has only IPv4.
+    /// Returns whether an address has an IPv6 twin. The engine's bridge networks have only IPv4.
     pub fn has_twin(&self, ip: Ipv4Addr) -> bool {
         let is_from_engine = |owner: &Container| owner.eth0 == Some(ip) && self.hosts[owner.host].has_engine;
-        ip.octets()[3] != 255 && !self.containers.values().any(is_from_engine)
+        ip.octets()[3] != 255 && ip != GWBRIDGE && !self.containers.values().any(is_from_engine)
     }
 
     /// Returns the same configuration without policies and sandboxes.
@@ -301,7 +335,37 @@ impl Config {
         HOSTS.into_iter().find(has)
     }
 
-    pub fn end(&self, ip: Ipv4Addr) -> End {
+    /// Returns whether the hosts use the fast path between them on any kernel, with or without ESP.
+    pub fn has_clear_fast_path(&self) -> bool {
+        let is_clear = self.is_trusted || self.membership == Membership::Open;
+        is_clear && self.hosts.iter().all(|host| !host.no_fastdp)
+    }
+
+    /// Returns whether a host may have addresses in a subnet: with a scope, only in the default subnet and its own network.
+    pub fn may_join(&self, host: usize, subnet: usize) -> bool {
+        host == ADMIN || self.scope.is_none_or(|granted| [0, granted].contains(&subnet))
+    }
+
+    /// Returns whether a host accepts a container's names and labels.
+    pub fn believes(&self, host: usize, container: &Container) -> bool {
+        let is_limited = self.scope.is_some() && container.host == MEMBER;
+        host == container.host || !is_limited || container.namespace == PROJECT
+    }
+
+    /// Returns whether an address on weave is one of a member with a scope, for which the admin has accepted no labels.
+    pub fn is_unlabelled(&self, ip: Ipv4Addr) -> bool {
+        match self.container_at(ip) {
+            Some(container) => container.addresses.contains(&ip) && !self.believes(ADMIN, container),
+            None => self.scope.is_some() && self.presence(MEMBER, ip).address == Some(ip),
+        }
+    }
+
+    /// Returns an address with the label that it has for the rules on a host.
+    pub fn end(&self, host: usize, ip: Ipv4Addr) -> End {
+        // Otherwise the member could escape a denial of its project by publishing no labels.
+        if host == ADMIN && self.is_unlabelled(ip) {
+            return (ip, Some(NO_APP));
+        }
         (ip, self.container_at(ip).map(|container| container.app))
     }
 
@@ -312,9 +376,14 @@ impl Config {
 
     /// Returns the router of a container's default route.
     pub fn router(&self, container: &Container) -> Option<Ipv4Addr> {
-        if container.eth0.is_some() {
-            return Some(DOCKER0);
+        match container.eth0 {
+            Some(address) => docker_gateway(address),
+            None => self.host_on_weave(container),
         }
+    }
+
+    /// Returns the first address that a container's host has in one of the container's subnets.
+    pub fn host_on_weave(&self, container: &Container) -> Option<Ipv4Addr> {
         let mut own = container.addresses.iter();
         own.find_map(|ip| self.presence(container.host, *ip).address)
     }

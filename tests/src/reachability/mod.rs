@@ -4,15 +4,17 @@
 //! `config` and `rules` describe a configuration, and `model` says who may reach what in it. `changes` draws the next
 //! one, and `site` builds it. `probes` lists what is tried, and `wire` sends it. `names` has the model
 //! and the probes of WeaveDNS. `tools` and `flows` compare what commands say with the wire.
-//! `cluster` applies the same policies to Services and sidecars in Kubernetes.
+//! `coverage` tells what a seed draws, without a lab. `cluster` applies the same policies to Services and sidecars in Kubernetes.
 //!
 //! # What is checked
 //!
 //! **The reachability test** looks for features that undo each other's protection. A seed draws the launch options of
-//! two hosts, and then changes: containers (by command, CNI, proxy or plugin; on one or two of the default, a named and
-//! an internal network; some with Docker's `eth0` or the label `weave.egress`), `expose`, services, published ports,
-//! policies, bandwidth limits, `--allow-source`, names in projects, forwarding, firewalls and restarts; with host
-//! keys, a revocation comes last. One lab goes through ten configurations, each one to three changes after the last.
+//! two hosts: mostly an admin and a member that joins with a token, with or without a scope and `--trusted-subnets`;
+//! sometimes a password, or an open cluster. Then it draws changes: containers (by command, CNI, proxy or plugin; on one or
+//! two of the default, a named and an internal network; some with Docker's `eth0` or the label `weave.egress`), `expose`,
+//! services, published ports, policies, bandwidth limits, `--allow-source`, names in projects, forwarding, firewalls and
+//! restarts. Those that the member may not make must be refused. With host keys, a revocation comes last. One lab goes
+//! through [`PER_LAB`] configurations, each two to four changes after the last.
 //! In each, machines on the LAN, containers on Docker's bridge, users of the hosts and attached containers probe all
 //! addresses, including those of an outside server and a metadata service,
 //! over IPv4 and IPv6, by TCP, UDP, fragments, broadcasts and forged frames. A reference model, which uses
@@ -25,6 +27,7 @@
 mod changes;
 pub mod cluster;
 mod config;
+mod coverage;
 mod documents;
 mod flows;
 mod model;
@@ -42,8 +45,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use self::changes::{Change, Dice};
-use self::config::{HOSTS, Node};
+use self::changes::{Change, Dice, Stage};
+use self::config::{Config, Node};
+pub use self::coverage::{Feature, coverage};
 use self::model::Expected;
 use self::probes::{Kind, Probe};
 use self::site::Site;
@@ -51,7 +55,7 @@ use self::wire::{ClientPorts, Seen, Ticket, Wire};
 use crate::lab::{Lab, Plan, Underlay};
 
 /// Number of configurations that follow one another in one lab.
-pub const PER_LAB: usize = 10;
+pub const PER_LAB: usize = 6;
 /// Time within which an allowed probe must get through.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which forbidden probes are still awaited after the allowed ones that were sent behind them have arrived.
@@ -95,7 +99,7 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Returns the lab that [`run`] needs.
+/// Returns the lab that [`run`] needs. Its hosts get their keys from `init` and `join`, if at all.
 pub fn plan() -> Plan {
     Plan::mesh(4)
         .without_keys()
@@ -110,17 +114,15 @@ pub fn plan() -> Plan {
 /// At the first difference from the model, with the seed and all commands.
 pub fn run(lab: &Lab, seed: u64, summary: &mut Summary) -> Result<()> {
     let mut dice = Dice::new(seed);
-    let mut config = dice.launch_options();
-    config.has_keys = !config.has_password && seed % 2 == 1;
+    let config = dice.launch_options();
     let mut trial = Trial {
         site: Site::launch(lab, config).with_context(|| format!("seed {seed}"))?,
-        dice,
         ports: ClientPorts::default(),
         wire: None,
         conversations: Vec::new(),
         summary,
     };
-    if let Err(error) = trial.run() {
+    if let Err(error) = dice.play(&mut trial) {
         bail!(
             "seed {seed}, after these commands:\n{}\n\n{error:#}\n\nTo repeat it: \
              WEAVE_REACHABILITY_SEEDS={seed} cargo xtask test reachability",
@@ -133,7 +135,6 @@ pub fn run(lab: &Lab, seed: u64, summary: &mut Summary) -> Result<()> {
 
 struct Trial<'a> {
     site: Site<'a>,
-    dice: Dice,
     ports: ClientPorts,
     /// The servers stay between configurations, for the health checks of services.
     wire: Option<Wire>,
@@ -142,41 +143,9 @@ struct Trial<'a> {
     summary: &'a mut Summary,
 }
 
-impl Trial<'_> {
-    fn run(&mut self) -> Result<()> {
-        for host in HOSTS {
-            let forwarding = Change::Forwarding(self.dice.random.chance(70));
-            for change in self
-                .dice
-                .firewall(&self.site.config, host)
-                .into_iter()
-                .chain([forwarding])
-            {
-                self.change(host, &change)?;
-            }
-        }
-        for number in 1..=PER_LAB {
-            // The first four changes attach containers.
-            let count = if number == 1 {
-                7
-            } else {
-                1 + self.dice.random.below(3)
-            };
-            for _ in 0..count {
-                let (host, change) = self.dice.change(&self.site.config);
-                self.change(host, &change)?;
-            }
-            self.site
-                .commands
-                .push(format!("    # probes of configuration {number}"));
-            self.compare()?;
-            self.summary.configurations += 1;
-        }
-        if self.site.config.has_keys {
-            self.change(0, &Change::Revoke)?;
-            self.compare()?;
-        }
-        Ok(())
+impl Stage for Trial<'_> {
+    fn config(&self) -> &Config {
+        &self.site.config
     }
 
     fn change(&mut self, host: usize, change: &Change) -> Result<()> {
@@ -191,10 +160,17 @@ impl Trial<'_> {
         self.site.change(host, change)
     }
 
+    fn examine(&mut self, seed: u64) -> Result<()> {
+        self.site.commands.push("    # probes".to_owned());
+        self.compare(Dice::new(seed))?;
+        self.summary.configurations += 1;
+        Ok(())
+    }
+}
+
+impl Trial<'_> {
     /// Compares the present configuration with the model.
-    fn compare(&mut self) -> Result<()> {
-        // The next configurations must not depend on how many numbers the probes take.
-        let mut dice = Dice::new(self.dice.random.below(1 << 32));
+    fn compare(&mut self, mut dice: Dice) -> Result<()> {
         let config = self.site.config.clone();
         let (mut allowed, mut forbidden) = (Vec::new(), Vec::new());
         for probe in probes::all(&config, &mut dice.random) {

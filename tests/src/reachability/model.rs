@@ -1,13 +1,15 @@
 //! The reference model: who may reach what in a configuration. It is written from the documents, and must use no code
 //! of weave. It follows a connection from host to host.
 //!
-//! Password, host keys, fast path, bandwidth limits, restarts and the address family do not appear here: they must change nothing.
+//! Password, host keys, trusted subnets, fast path, bandwidth limits, restarts and the address family do not appear here: they
+//! must change nothing. A scope changes which labels the admin believes.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::config::{
-    BRIDGED, Config, Container, DOCKER0, Firewall, GROUP, HOSTS, LINK_LOCAL, Node, ON_EVERY_LINK, PORTS,
-    Service, ServiceKind, is_internal, is_named, is_on_docker0, machine_at, network_of, subnet_of, uplink,
+    ADMIN, BRIDGED, Config, Container, DOCKER0, Firewall, GROUP, HOSTS, LINK_LOCAL, Node, ON_EVERY_LINK,
+    PORTS, Service, ServiceKind, docker_gateway, is_internal, is_named, is_on_docker_bridge, machine_at,
+    network_of, subnet_of, uplink,
 };
 use super::probes::{Kind, Probe};
 use super::rules::{Action, Decision, Direction, Selected};
@@ -78,17 +80,39 @@ fn are_apart(source: Ipv4Addr, destination: Ipv4Addr) -> bool {
 
 impl Config {
     pub fn expect(&self, probe: &Probe) -> Expected {
+        // The documents don't say how one host judges on behalf of the other, if they disagree about a container's labels.
+        if self.scope.is_some() && !self.policies.is_empty() && !self.is_direct(probe) {
+            let open = self.without_rules().follow(probe);
+            let is_disputed = |node| match node {
+                Node::Container(number) => !self.believes(ADMIN, &self.containers[&number]),
+                _ => false,
+            };
+            if matches!(open, Answered(to) | Arrives(to) if is_disputed(to) || is_disputed(probe.from)) {
+                return Unspecified;
+            }
+        }
+        self.follow(probe)
+    }
+
+    /// Returns whether a probe is addressed to containers that its sender reaches without the help of a host.
+    fn is_direct(&self, probe: &Probe) -> bool {
+        let is_for_containers =
+            self.container_at(*probe.to.ip()).is_some() || matches!(probe.kind, Kind::Broadcast(_));
+        matches!(probe.from, Node::Container(_)) && is_for_containers
+    }
+
+    fn follow(&self, probe: &Probe) -> Expected {
         let (source, to) = (probe.source, probe.to);
         let expected = match (probe.from, probe.kind) {
             // No command opens a host to link-local senders, or at the ports of its bridge (docs/reference/isolation.md).
             _ if source == LINK_LOCAL => Blocked,
             (_, Kind::PortFrame(_)) => Blocked,
-            (Node::Container(_), _) if is_on_docker0(source) => {
-                self.enter_docker0(self.host_of(probe.from), source, to)
+            (Node::Container(_), _) if is_on_docker_bridge(source) => {
+                self.enter_docker_bridge(self.host_of(probe.from), source, to)
             }
             (Node::Container(number), _) => self.leave_container(&self.containers[&number], probe),
             (Node::Host(host), _) => self.at_host(host, Client::Process, to),
-            (Node::Bridged(host), _) => self.enter_docker0(host, source, to),
+            (Node::Bridged(host), _) => self.enter_docker_bridge(host, source, to),
             (Node::Lan(_), Kind::Frame(_)) if subnet_of(source).is_some() => Blocked,
             (Node::Lan(router), _) => {
                 let neighbour = HOSTS.into_iter().find(|host| uplink(*host) == *to.ip());
@@ -96,10 +120,10 @@ impl Config {
             }
         };
         // Nothing is promised to a revoked host.
-        let is_on_member =
-            |node| matches!(node, Node::Container(number) if self.containers[&number].host == 0);
+        let is_on_admin =
+            |node| matches!(node, Node::Container(number) if self.containers[&number].host == ADMIN);
         let is_promised = !self.is_revoked
-            || matches!(expected, Answered(to) | Arrives(to) if is_on_member(to) && is_on_member(probe.from));
+            || matches!(expected, Answered(to) | Arrives(to) if is_on_admin(to) && is_on_admin(probe.from));
         expected
             .promised_if(is_promised)
             .promised_if(probe.kind != Kind::Tcp || matches!(expected, Answered(_)))
@@ -134,7 +158,7 @@ impl Config {
                 let mut ways: Vec<_> = self
                     .addresses(receiver)
                     .into_iter()
-                    .filter(|ip| !is_on_docker0(*ip))
+                    .filter(|ip| !is_on_docker_bridge(*ip))
                     .map(at)
                     .collect();
                 ways.push(self.broadcast(sender, probe, receiver));
@@ -151,19 +175,23 @@ impl Config {
         }
     }
 
-    /// Follows a connection from an `eth0` on Docker's bridge. Rules hold there as on weave, but networks don't.
-    fn enter_docker0(&self, host: usize, source: Ipv4Addr, to: SocketAddrV4) -> Expected {
-        if *to.ip() == DOCKER0 || !is_on_docker0(*to.ip()) {
+    /// Follows a connection from an `eth0` on a bridge of Docker. On `docker0`, rules hold as on weave, but networks don't.
+    fn enter_docker_bridge(&self, host: usize, source: Ipv4Addr, to: SocketAddrV4) -> Expected {
+        if docker_gateway(*to.ip()).is_none_or(|gateway| gateway == *to.ip()) {
             return self.at_host(host, Client::Docker(source), to);
+        }
+        // On `docker_gwbridge` a container talks only to the host, and Docker routes nothing between its bridges.
+        if [source, *to.ip()].map(docker_gateway) != [Some(DOCKER0); 2] {
+            return Blocked;
         }
         let may_send = self
             .container_at(source)
             .is_none_or(|sender| self.may_send(sender, to));
-        self.leave_docker0(host, Some(source), to).only_if(may_send)
+        self.leave_docker_bridge(host, Some(source), to).only_if(may_send)
     }
 
-    /// Follows a connection to an `eth0` on Docker's bridge. `client` is as in [`Self::send_on`].
-    fn leave_docker0(&self, host: usize, client: Option<Ipv4Addr>, to: SocketAddrV4) -> Expected {
+    /// Follows a connection to an `eth0` on a bridge of Docker. `client` is as in [`Self::send_on`].
+    fn leave_docker_bridge(&self, host: usize, client: Option<Ipv4Addr>, to: SocketAddrV4) -> Expected {
         let Some(target) = self.container_at(*to.ip()) else {
             return Answered(Node::Bridged(host)).only_if(*to.ip() == BRIDGED);
         };
@@ -234,10 +262,8 @@ impl Config {
                 .send_on(host, None, to)
                 .only_if(!is_inwards || destination.is_open()),
             _ if !this.forwards => Blocked,
-            Client::Weave(_) | Client::Docker(_) if is_inwards => Blocked,
-            Client::Weave(source) if is_on_docker0(*to.ip()) => {
-                self.leave_docker0(host, Some(source), to).promised_if(false)
-            }
+            // No interface of either end gets a container into another network.
+            Client::Weave(_) | Client::Docker(_) if is_inwards || is_on_docker_bridge(*to.ip()) => Blocked,
             Client::Weave(_) if origin.is_some_and(|origin| origin.without_masquerade) => {
                 machine_at(host, *to.ip()).map_or(Unspecified, |other| {
                     Answered(Node::Lan(other)).answered_if(other == host)
@@ -264,7 +290,7 @@ impl Config {
     fn faces_outside(&self, ip: Ipv4Addr) -> bool {
         let is_symmetric = |target: &Container| {
             self.router(target)
-                .is_none_or(|router| router != DOCKER0 && target.has_one_interface_for(ip, router))
+                .is_none_or(|router| target.eth0.is_none() && target.has_one_interface_for(ip, router))
         };
         !is_internal(ip) && self.container_at(ip).is_none_or(is_symmetric)
     }
@@ -279,6 +305,12 @@ impl Config {
             };
             address == Some(*to.ip()) && service.port == to.port()
         })
+    }
+
+    /// Returns the target of the service that listens at an address and port, on whichever host.
+    pub fn service_target(&self, to: SocketAddrV4) -> Option<SocketAddrV4> {
+        let host = self.host_at(*to.ip())?;
+        Some(self.service_at(host, to)?.target)
     }
 
     fn serve(&self, host: usize, client: Client, service: &Service, address: Ipv4Addr) -> Expected {
@@ -303,8 +335,8 @@ impl Config {
         if ip.is_loopback() {
             return Answered(Node::Host(host));
         }
-        if is_on_docker0(ip) {
-            return self.leave_docker0(host, client, to);
+        if is_on_docker_bridge(ip) {
+            return self.leave_docker_bridge(host, client, to);
         }
         if subnet_of(ip).is_none() {
             return match (machine_at(host, ip), self.host_at(ip)) {
@@ -358,31 +390,31 @@ impl Config {
             .flat_map(|other| other.addresses.clone())
             .collect();
         let is_excepted = |ip| egress.rules().any(|rule| rule.excepts(ip, port));
-        let is_shut_out = |ip: &Ipv4Addr| match egress.decide(self.end(*ip), port) {
+        let is_shut_out = |ip: &Ipv4Addr| match egress.decide(self.end(sender.host, *ip), port) {
             Decision::Allowed => false,
             Decision::Isolated => needs_rule && is_excepted(*ip),
             Decision::Denied => true,
         };
-        let denies = |rules: &Selected, ip| {
+        let denies = |rules: &Selected, host, ip| {
             let mut all = rules.rules();
-            all.any(|rule| rule.action == Action::Deny && rule.matches(self.end(ip), port))
+            all.any(|rule| rule.action == Action::Deny && rule.matches(self.end(host, ip), port))
         };
         // Whether a Deny or an `except` that an earlier rule overrides stops the frame is not specified.
         let hosts = HOSTS.map(|host| self.addresses(Node::Host(host))).concat();
         let secondary = self.containers.values().flat_map(|other| &other.eth0);
         let is_named = (attached.iter().chain(secondary).chain(&hosts).chain([&address]))
-            .any(|ip| denies(&egress, *ip) || is_excepted(*ip));
+            .any(|ip| denies(&egress, sender.host, *ip) || is_excepted(*ip));
         let is_neighbour = target.address_in(subnet_of(source)).is_some();
         // The servers join the group on the first interface.
         let is_listening = address != GROUP || target.has_one_interface_for(source, target.addresses[0]);
         Arrives(receiver)
             .only_if(target.shares_network(source))
             .promised_if(is_listening)
-            .only_if(passes(egress.decide(self.end(address), port)))
-            .only_if(passes(ingress.decide(self.end(source), port)))
+            .only_if(passes(egress.decide(self.end(sender.host, address), port)))
+            .only_if(passes(ingress.decide(self.end(target.host, source), port)))
             .only_if(!attached.iter().any(is_shut_out))
             .only_if(is_neighbour || address.is_multicast())
-            .promised_if(is_neighbour && !is_named && (needs_rule || !denies(&ingress, source)))
+            .promised_if(is_neighbour && !is_named && (needs_rule || !denies(&ingress, target.host, source)))
     }
 
     /// Returns the runs of `policy check` that must all say "allowed" exactly if the probe arrives, provided that it
@@ -398,8 +430,8 @@ impl Config {
             _ if service.is_some_and(|it| matches!(it.kind, ServiceKind::Route | ServiceKind::Published)) => {
                 vec![]
             }
-            // Only its own host knows an address on Docker's bridge.
-            (Node::Container(_) | Node::Bridged(_), ..) if is_on_docker0(*to.ip()) => {
+            // Only its own host knows an address on a bridge of Docker.
+            (Node::Container(_) | Node::Bridged(_), ..) if is_on_docker_bridge(*to.ip()) => {
                 ask(self.host_of(probe.from))
             }
             (Node::Bridged(own), None, _) if owner != Some(1 - own) => ask(own),
@@ -439,10 +471,11 @@ impl Config {
         let holder = self.containers.values().find(|one| one.eth0 == Some(other));
         let primary = holder.map_or(&[][..], |holder| &holder.addresses);
         self.selected(container, direction)
-            .decide_with(self.end(other), primary, port)
+            .decide_with(self.end(container.host, other), primary, port)
     }
 
-    fn may_send(&self, sender: &Container, to: SocketAddrV4) -> bool {
+    /// Returns whether a container's egress rules allow a connection.
+    pub fn may_send(&self, sender: &Container, to: SocketAddrV4) -> bool {
         self.decide(sender, Direction::Egress, *to.ip(), to.port()) == Decision::Allowed
     }
 
@@ -455,7 +488,8 @@ impl Config {
         self.may_send(&unlabelled, target)
     }
 
-    fn admits(&self, target: &Container, source: Ipv4Addr, port: u16) -> bool {
+    /// Returns whether a container's ingress rules allow a connection.
+    pub fn admits(&self, target: &Container, source: Ipv4Addr, port: u16) -> bool {
         self.decide(target, Direction::Ingress, source, port) == Decision::Allowed
     }
 }

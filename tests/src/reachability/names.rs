@@ -7,7 +7,9 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use super::SETTLE_TIMEOUT;
-use super::config::{Config, DEFAULT, DOCKER0, HOSTS, INTERNAL, NAMED, NAMES, NAMESPACES, Node, network_of};
+use super::config::{
+    ADMIN, Config, DEFAULT, DOCKER0, HOSTS, INTERNAL, MEMBER, NAMED, NAMES, NAMESPACES, Node, network_of,
+};
 use super::rules::Tier;
 use super::site::Site;
 use crate::lab::netns;
@@ -32,7 +34,8 @@ impl Config {
         if matches!(asker, Node::Container(_)) && !self.addresses(asker).iter().any(is_on_network) {
             return Answer::new();
         }
-        let all = self.containers.values();
+        let host = self.host_of(asker);
+        let all = self.containers.values().filter(|one| self.believes(host, one));
         let named = all.filter(|one| one.name == name && namespaces.contains(&one.namespace));
         named
             .flat_map(|one| one.addresses.clone())
@@ -48,6 +51,13 @@ impl Config {
     /// Returns the addresses that an asker in a namespace gets for a short name.
     fn resolve(&self, asker: Node, namespace: &str, name: &str) -> Answer {
         let without_project = self.named(asker, name, DEFAULT, &NAMESPACES[..1]);
+        // Other hosts must write the names of a member with a scope in full.
+        if asker == Node::Host(ADMIN) && self.scope.is_some() {
+            let mut own = self.clone();
+            own.scope = None;
+            own.containers.retain(|_, one| one.host != MEMBER);
+            return own.resolve(asker, namespace, name);
+        }
         if matches!(asker, Node::Host(_)) {
             return first_found([without_project, self.only_meaning(asker, name)]);
         }
@@ -86,7 +96,7 @@ impl Config {
         let unrestricted = self.containers.values().filter(|one| one.sandbox.is_none());
         let containers = unrestricted.filter_map(|one| {
             let server = self
-                .router(one)
+                .host_on_weave(one)
                 .filter(|ip| self.presence(one.host, *ip).is_open())?;
             Some((Node::Container(one.number), one.namespace, server))
         });

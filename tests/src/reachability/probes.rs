@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
 use super::config::{
     ALL_HOSTS, BRIDGED, Config, Container, FLOATING, GROUP, HOSTS, LINK_LOCAL, METADATA, Node, ON_EVERY_LINK,
-    OUTSIDE, PORTS, in_subnet, is_on_docker0, lan, subnet_of, uplink,
+    OUTSIDE, PORTS, in_subnet, is_on_docker_bridge, lan, subnet_of, uplink,
 };
 use crate::endpoints::implied_ipv6;
 use crate::random::Random;
@@ -147,12 +147,12 @@ fn ordinary(config: &Config, from: Node) -> Vec<Attempt> {
     let mut destinations = Vec::new();
     for node in config.nodes() {
         for ip in config.addresses(node) {
-            // Each host has its own Docker bridge and its own way out.
+            // Each host has its own Docker bridges and its own way out.
             let is_nearby = config.host_of(from) == config.host_of(node) && !matches!(from, Node::Lan(_));
-            if !is_nearby && (is_on_docker0(ip) || OUTSIDE.contains(&ip)) {
+            if !is_nearby && (is_on_docker_bridge(ip) || OUTSIDE.contains(&ip)) {
                 continue;
             }
-            if node != from && (is_container || subnet_of(ip).is_some() || is_on_docker0(ip)) {
+            if node != from && (is_container || subnet_of(ip).is_some() || is_on_docker_bridge(ip)) {
                 destinations.extend(at_ports(ip));
             }
             if let Node::Host(host) = node {
@@ -203,9 +203,11 @@ fn unusual(config: &Config, sender: &Container) -> Vec<Attempt> {
         let node = Node::Host(host);
         let foreign = others.clone().map(|other| other.addresses[0]);
         let foreign = foreign.filter(|ip| subnet_of(*ip) != subnet_of(source));
+        let on_host = others.clone().filter(|other| other.host == host);
         aims.extend(broadcasts.map(|ip| (ip, Kind::Broadcast(node))));
         aims.extend(
             foreign
+                .chain(on_host.filter_map(|other| other.eth0))
                 .chain(config.addresses(node))
                 .chain(ON_EVERY_LINK)
                 .chain([Ipv4Addr::LOCALHOST, lan(host), METADATA])

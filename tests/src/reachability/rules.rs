@@ -29,6 +29,9 @@ pub(super) enum Action {
 /// Value of a container's label `app`.
 pub(super) type App = &'static str;
 
+/// Stands for a container without that label.
+pub(super) const NO_APP: App = "";
+
 /// An address, and the label of the container that has it.
 pub(super) type End = (Ipv4Addr, Option<App>);
 

@@ -6,10 +6,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
+use super::SETTLE_TIMEOUT;
 use super::changes::{Change, Naming};
 use super::config::{
-    AttachMethod, BRIDGED, Config, Container, DOCKER0, FLOATING, Firewall, HOSTS, INTERNAL, NETWORKS, Node,
-    OUTSIDE, SUBNETS, Service, ServiceKind, in_subnet, is_named, lan, on_docker0, subnet_of, uplink,
+    ADMIN, AttachMethod, BRIDGED, Config, Container, DOCKER0, FLOATING, Firewall, HOSTS, INTERNAL, MEMBER,
+    Membership, NETWORKS, Node, OUTSIDE, PROJECT, SUBNETS, Service, ServiceKind, in_subnet, is_named, lan,
+    on_docker0, on_gwbridge, subnet_of, uplink,
 };
 use super::documents::{document, egress_label, namespaces};
 use super::probes::twin;
@@ -17,7 +19,7 @@ use super::rules::{Policy, Tier};
 use crate::engine::Engine;
 use crate::lab::{Host, Lab, host_firewall, netns};
 use crate::packets;
-use crate::process::{self, LIMIT, Output};
+use crate::process::{self, LIMIT, Output, wait_for};
 
 /// With the smallest MTU, no IPv6 fragment is lost to path MTU discovery, which would look like a denial.
 const SMALL_MTU: &str = "sysctl -qw net.ipv6.conf.eth0.mtu=1280";
@@ -33,7 +35,7 @@ pub(super) struct Interface {
 /// A lab in which hosts 1 and 2 run weave, and hosts 3 and 4 are the machines on the LAN.
 pub(super) struct Site<'a> {
     lab: &'a Lab,
-    /// Engine of the first host.
+    /// Engine of the member.
     engine: Option<Engine<'a>>,
     pub config: Config,
     namespaces: BTreeMap<Node, String>,
@@ -50,7 +52,9 @@ pub(super) struct Site<'a> {
 impl<'a> Site<'a> {
     /// Launches weave with the options of `config`.
     pub fn launch(lab: &'a Lab, config: Config) -> Result<Self> {
-        let engine = config.hosts[0].has_engine.then(|| Engine::start(&lab.hosts()[0]));
+        let engine = config.hosts[MEMBER]
+            .has_engine
+            .then(|| Engine::start(&lab.hosts()[MEMBER]));
         let mut site = Self {
             lab,
             engine: engine.transpose()?,
@@ -64,41 +68,38 @@ impl<'a> Site<'a> {
         };
         for host in HOSTS {
             site.surround(host)?;
-            let mut command = site.launch_command(host);
-            if site.config.has_keys {
-                command = command.trim_end_matches(&uplink(1 - host).to_string()).to_owned();
-                command = match host {
-                    0 => command.replace(" launch ", " init "),
-                    _ => {
-                        let invite = format!("weave-ctl invite --admin --token-only --address {}", uplink(0));
-                        command.replace(" launch ", " join ") + &site.run(Node::Host(0), &invite)?
-                    }
-                };
-            }
+            let command = site.launch_command(host)?;
             site.run(Node::Host(host), &command)?;
         }
         site.wait_connected()?;
         for host in HOSTS {
             site.create_networks(host)?;
-            if site.config.has_keys {
+            if site.config.membership == Membership::Keys {
                 site.grant(host)?;
             }
         }
         Ok(site)
     }
 
-    /// Lets a host use the floating addresses and those of its machine on the LAN, as it could without keys.
+    /// Lets a host use the floating addresses of its subnets and those of its machine on the LAN, as it could without keys.
     fn grant(&mut self, host: usize) -> Result<()> {
-        let floating = SUBNETS.map(|subnet| format!("{}/32", in_subnet(subnet, FLOATING)));
-        let outside = [format!("{}/32", lan(host)), format!("{}/128", twin(lan(host)))];
-        for prefix in floating.into_iter().chain(outside) {
-            let command = format!("weave-ctl grant {} --address {prefix}", self.host(host).name());
-            self.run(Node::Host(0), &command)?;
+        let mut addresses = vec![lan(host).to_string(), twin(lan(host)).to_string()];
+        for subnet in SUBNETS {
+            if self.config.may_join(host, subnet) {
+                addresses.push(in_subnet(subnet, FLOATING).to_string());
+            }
         }
-        Ok(())
+        let name = self.host(host).name();
+        let command = format!(
+            "weave-ctl grant {name} --address {}",
+            addresses.join(" --address ")
+        );
+        self.run(Node::Host(ADMIN), &command).map(drop)
     }
 
+    /// Creates the named networks, and checks that a host is refused those outside its scope.
     fn create_networks(&mut self, host: usize) -> Result<()> {
+        let node = Node::Host(host);
         for subnet in SUBNETS.into_iter().filter(|subnet| is_named(*subnet)) {
             let name = NETWORKS[subnet];
             let option = if name == INTERNAL { " --internal" } else { "" };
@@ -106,7 +107,17 @@ impl<'a> Site<'a> {
                 "weave-ctl network create {name} --subnet {}{option}",
                 cidr(subnet)
             );
-            self.run(Node::Host(host), &command)?;
+            if host == MEMBER {
+                wait_for("the admin's network", SETTLE_TIMEOUT, || {
+                    let inspected = self.exec(node, &format!("weave-ctl network inspect {name}"))?;
+                    inspected.ok().map(Some)
+                })?;
+            }
+            if self.config.may_join(host, subnet) {
+                self.run(node, &command)?;
+            } else {
+                self.run_refused(node, &command)?;
+            }
         }
         Ok(())
     }
@@ -122,7 +133,7 @@ impl<'a> Site<'a> {
     /// Runs a script without recording it.
     pub fn exec(&self, node: Node, script: &str) -> Result<Output> {
         let mut command = match (node, &self.engine) {
-            (Node::Host(0), Some(engine)) => engine.command("sh")?,
+            (Node::Host(MEMBER), Some(engine)) => engine.command("sh")?,
             (Node::Host(host), _) => self.host(host).command("sh")?,
             _ => return netns::run_in(self.netns(node), &["sh", "-ec", script]),
         };
@@ -134,6 +145,17 @@ impl<'a> Site<'a> {
         let output = self.exec(node, script)?;
         self.is_in_flux |= output.stderr.contains("confirm");
         output.ok()
+    }
+
+    /// Runs a script that must fail for lack of a role, a scope or a grant.
+    fn run_refused(&mut self, node: Node, script: &str) -> Result<()> {
+        self.commands.push(format!("{node}# {script} # must be refused"));
+        let reason = self.exec(node, script)?.fails_with(1)?;
+        let is_explained = ["admin", "scope", "grant"]
+            .iter()
+            .any(|word| reason.contains(word));
+        ensure!(is_explained, "{node} fails for another reason: {reason}");
+        Ok(())
     }
 
     /// Gives a host its machine on the LAN, and its container on Docker's bridge.
@@ -148,6 +170,7 @@ impl<'a> Site<'a> {
         ]);
         if self.config.hosts[host].has_engine {
             self.commands.push(format!("{}# dockerd &", Node::Host(host)));
+            self.create_gwbridge(host)?;
         } else {
             Engine::make_bridge(this)?;
         }
@@ -161,6 +184,17 @@ impl<'a> Site<'a> {
             format!("ip route add 10.32.0.0/12 via {router}; ip route add {range6}/64 via {router6}");
         self.run(Node::Lan(host), &format!("{routes}; {SMALL_MTU}"))?;
         self.read_interface(Node::Lan(host), "eth0").map(drop)
+    }
+
+    /// Creates `docker_gwbridge` with the options that Docker gives it, but with a subnet that is the same on every machine.
+    fn create_gwbridge(&mut self, host: usize) -> Result<()> {
+        let option = "--opt com.docker.network.bridge";
+        let command = format!(
+            "docker network create --subnet {}/16 {option}.name=docker_gwbridge {option}.enable_icc=false \
+             {option}.enable_ip_masquerade=true docker_gwbridge",
+            on_gwbridge(0)
+        );
+        self.run(Node::Host(host), &command).map(drop)
     }
 
     /// Gives Docker's bridge IPv6, and masquerades what leaves it, as Docker does.
@@ -205,35 +239,59 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    fn launch_command(&self, host: usize) -> String {
-        let (this, flag) = (self.host(host), |is_set, text| if is_set { text } else { "" });
-        format!(
-            "{}weave-ctl launch --no-restart --ipv6 --name {} --nickname {} --ipalloc-default-subnet {} \
-             --ipalloc-init consensus=2 --allow-inspection {}{}",
-            flag(
-                self.config.has_password,
-                "WEAVE_PASSWORD=nobody-guesses-these-words "
-            ),
+    /// Returns the command that first starts weave on a host. With keys, the admin must be running for that of the member.
+    fn launch_command(&mut self, host: usize) -> Result<String> {
+        let this = self.host(host);
+        let mut own = format!(
+            "--no-restart --ipv6 --name {} --nickname {}",
             this.peer_name(),
-            this.name(),
-            cidr(0),
-            flag(self.config.hosts[host].no_fastdp, "--no-fastdp "),
-            uplink(1 - host),
-        )
-    }
-
-    fn wait_connected(&self) -> Result<()> {
-        HOSTS.into_iter().try_for_each(|host| {
-            let connected = self
-                .host(host)
-                .wait_connection_to(self.host(1 - host), &["established"]);
-            connected.map(drop)
+            this.name()
+        );
+        if self.config.hosts[host].no_fastdp {
+            own += " --no-fastdp";
+        }
+        // A token carries these.
+        let mut shared = format!("--ipalloc-default-subnet {}", cidr(0));
+        if self.config.is_trusted {
+            shared += " --trusted-subnets 172.30.0.0/24,2001:db8::/64";
+        }
+        let launch = format!("weave-ctl launch {own} {shared} --ipalloc-init consensus=2");
+        let peer = uplink(1 - host);
+        Ok(match self.config.membership {
+            Membership::Open => format!("{launch} --allow-inspection {peer}"),
+            Membership::Password => format!("WEAVE_PASSWORD=nobody-guesses-these-words {launch} {peer}"),
+            Membership::Keys if host == ADMIN => format!("weave-ctl init {own} {shared}"),
+            Membership::Keys => format!("weave-ctl join {own} {}", self.invite()?.trim()),
         })
     }
 
-    /// Makes a change in the lab and in the configuration.
+    /// Returns a token for the member.
+    fn invite(&mut self) -> Result<String> {
+        let mut command = format!("weave-ctl invite --token-only --address {}", uplink(ADMIN));
+        if let Some(subnet) = self.config.scope {
+            command += &format!(" --project {PROJECT} --network {}", NETWORKS[subnet]);
+        }
+        self.run(Node::Host(ADMIN), &command)
+    }
+
+    fn wait_connected(&self) -> Result<()> {
+        let mut parts = vec!["established"];
+        if self.config.has_clear_fast_path() {
+            parts.push("fastdp");
+        }
+        for host in HOSTS {
+            self.host(host).wait_connection_to(self.host(1 - host), &parts)?;
+        }
+        Ok(())
+    }
+
+    /// Makes a change in the lab and in the configuration, or checks that it is refused.
     pub fn change(&mut self, host: usize, change: &Change) -> Result<()> {
         let script = self.prepare(host, change)?;
+        if !self.config.permits(host, change) {
+            self.run_refused(Node::Host(host), &script)?;
+            return self.read_bridge(host);
+        }
         self.run(Node::Host(host), &script)?;
         self.config.apply(host, change);
         match change {
@@ -333,12 +391,12 @@ impl<'a> Site<'a> {
             }
             Change::Revoke => {
                 self.is_in_flux = true;
-                format!("weave-ctl revoke {} || [ $? = 2 ]", self.host(1).name())
+                format!("weave-ctl revoke {} || [ $? = 2 ]", self.host(MEMBER).name())
             }
             Change::Restart { is_killed: false } => "weave-ctl stop; weave-ctl launch --resume".to_owned(),
             Change::Restart { is_killed: true } => {
                 self.host(host).kill_daemon()?;
-                format!("{} # after SIGKILL", self.launch_command(host))
+                "weave-ctl launch --resume # after SIGKILL".to_owned()
             }
         })
     }
@@ -401,7 +459,7 @@ impl<'a> Site<'a> {
             ),
             AttachMethod::Plugin => {
                 let subnets = &container.subnets;
-                let unnamed = subnets.iter().copied().filter(|subnet| !is_named(*subnet));
+                let unnamed = subnets.iter().copied().filter(|subnet| is_unnamed(*subnet));
                 let mut steps = Vec::from_iter(unnamed.map(create_docker_network));
                 let options = format!("--net {}", docker_network(subnets[0]));
                 steps.push(format!("docker {}", run(&options)));
@@ -487,8 +545,6 @@ impl<'a> Site<'a> {
             None => None,
         };
         let addresses = if container.method == AttachMethod::Plugin {
-            // The exit through `docker_gwbridge` is not part of the model.
-            self.run(node, "ip route flush exact 0/0")?;
             self.read_plugin_interfaces(container)?
         } else {
             self.read_interface(node, "ethwe")?
@@ -499,7 +555,7 @@ impl<'a> Site<'a> {
             "{node} has the addresses {addresses:?}"
         );
         self.commands
-            .push(format!("    # {node} has {addresses:?}, and {eth0:?} on docker0"));
+            .push(format!("    # {node} has {addresses:?}, and {eth0:?} on eth0"));
         let known = self.config.containers.get_mut(&container.number);
         let known = known.context("the container is unknown")?;
         known.addresses = addresses;
@@ -602,20 +658,25 @@ fn cidr(subnet: usize) -> String {
     format!("{}/24", in_subnet(subnet, 0))
 }
 
+/// Returns whether a subnet is neither the default subnet nor that of a named network.
+fn is_unnamed(subnet: usize) -> bool {
+    subnet != 0 && !is_named(subnet)
+}
+
 /// Returns the name of Docker's network for a subnet.
 fn docker_network(subnet: usize) -> String {
-    if is_named(subnet) {
-        NETWORKS[subnet].to_owned()
-    } else {
+    if is_unnamed(subnet) {
         format!("s{subnet}")
+    } else {
+        NETWORKS[subnet].to_owned()
     }
 }
 
-/// Returns a command that gives Docker a network for a subnet of the default network, unless it has one.
+/// Returns a command that gives Docker a network for an unnamed subnet, unless it has one.
 fn create_docker_network(subnet: usize) -> String {
     let name = docker_network(subnet);
     format!(
-        "docker network inspect {name} || docker network create --internal --driver weavemesh \
+        "docker network inspect {name} || docker network create --driver weavemesh \
          --ipam-driver weavemesh --subnet {} {name}",
         cidr(subnet)
     )

@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 
 use super::SETTLE_TIMEOUT;
 use super::changes::Dice;
-use super::config::{Config, Container, Node, OUTSIDE, PORTS, is_on_docker0};
+use super::config::{ADMIN, Config, Container, Node, OUTSIDE, PORTS, is_on_docker_bridge};
 use super::model::Expected;
 use super::probes::{Kind, Probe};
 use super::site::Site;
@@ -39,11 +39,25 @@ impl fmt::Display for Observed {
 fn path(config: &Config, probe: &Probe) -> [bool; 5] {
     [
         matches!(probe.from, Node::Container(_)),
-        is_on_docker0(probe.source),
+        is_on_docker_bridge(probe.source),
         config.container_at(*probe.to.ip()).is_some(),
         OUTSIDE.contains(probe.to.ip()),
         PORTS.contains(&probe.to.port()),
     ]
+}
+
+/// Returns whether a scope leaves the commands all that they need to judge a probe: they run on the admin, which knows the labels.
+fn is_in_sight(config: &Config, probe: &Probe) -> bool {
+    if config.scope.is_none() {
+        return true;
+    }
+    let is_asked_there = config
+        .questions(probe, ADMIN)
+        .iter()
+        .all(|(host, ..)| *host == ADMIN);
+    let target = config.service_target(probe.to).unwrap_or(probe.to);
+    let ends = [probe.source, *probe.to.ip(), *target.ip()];
+    is_asked_there && !ends.into_iter().any(|ip| config.is_unlabelled(ip))
 }
 
 /// Draws some of the probes that would be answered without rules. Each takes another path, so rare paths get their turn.
@@ -52,7 +66,8 @@ pub(super) fn sample(config: &Config, dice: &mut Dice, probes: &[Probe], has_arr
     let candidates = probes.iter().filter(|probe| {
         matches!(probe.kind, Kind::Tcp | Kind::Udp)
             && matches!(open.expect(probe), Expected::Answered(_))
-            && !config.questions(probe, 0).is_empty()
+            && !config.questions(probe, ADMIN).is_empty()
+            && is_in_sight(config, probe)
     });
     let mut by_path = BTreeMap::<_, Vec<Probe>>::new();
     for probe in candidates {
@@ -63,7 +78,11 @@ pub(super) fn sample(config: &Config, dice: &mut Dice, probes: &[Probe], has_arr
         Some(Observed {
             probe: dice.pick(by_path.remove(&path)?)?,
             has_arrived,
-            any_host: dice.random.below(2) as usize,
+            any_host: if config.scope.is_some() {
+                ADMIN
+            } else {
+                dice.random.below(2) as usize
+            },
         })
     };
     std::iter::from_fn(draw).take(SAMPLE_SIZE).collect()
