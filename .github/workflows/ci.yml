@@ -20,7 +20,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [test, fuzz linux-5.10 linux-6.12 optional-esp]
+        # No stage named means those of the first two tiers.
+        stages: ["", third-tier fuzz linux-6.12]
     container:
       image: rust:1.95.0-bookworm
       # Docker's storage driver needs a /tmp that is not itself an overlay.
@@ -31,10 +32,12 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run ${{ matrix.stages }}
       - uses: actions/upload-artifact@v4
-        if: ${{ !cancelled() && matrix.stages == 'test' }}
+        if: ${{ !cancelled() && matrix.stages == '' }}
         with:
           name: test-reports
-          path: target/reports
+          path: |
+            target/reports
+            target/qualify
 
   audit:
     runs-on: ubuntu-24.04

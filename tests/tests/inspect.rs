@@ -388,6 +388,11 @@ fn a_suggested_policy_allows_what_was_seen_and_nothing_else() {
         run_with_file(host, &["apply", "--audit"], &text)?.ok()?;
         stranger.connect(&used)?;
         wait_text(host, "flows stranger", &["5432/tcp audit", "seen-"])?;
+        let map = host.sh("weave-ctl map --output $WEAVE_RUN_DIR/map.html; cat $WEAVE_RUN_DIR/map.html")?;
+        ensure!(
+            map.contains("stranger") && map.contains("5432"),
+            "the map lacks a flow"
+        );
         run_with_file(host, &["apply"], &text)?.ok()?;
         exchange(&lasting)?;
         // A new replica is allowed by its labels.

@@ -1,4 +1,4 @@
-//! weave as the network of a real Kubernetes cluster: `cargo xtask test --kubernetes`. A cluster takes long to start,
+//! weave as the network of a real Kubernetes cluster: `cargo xtask test kubernetes`. A cluster takes long to start,
 //! so each test checks several things in turn.
 
 mod account;

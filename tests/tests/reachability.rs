@@ -69,16 +69,20 @@ fn a_cluster_with_a_password_follows_the_model() {
     run(PASSWORD.seed);
 }
 
-#[test]
-fn the_seeds_draw_what_they_were_chosen_for() -> Result<()> {
-    for Case { seed, features } in [MEMBER, SCOPED_MEMBER, PASSWORD] {
-        let wanted = BTreeSet::from_iter(features.iter().copied());
-        let drawn = reachability::coverage(seed)?;
-        let missing = Vec::from_iter(wanted.difference(&drawn));
-        ensure!(
-            missing.is_empty(),
-            "seed {seed} no longer draws {missing:?}: look for another with `reachability::coverage`"
-        );
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_seeds_draw_what_they_were_chosen_for() -> Result<()> {
+        for Case { seed, features } in [MEMBER, SCOPED_MEMBER, PASSWORD] {
+            let wanted = BTreeSet::from_iter(features.iter().copied());
+            let drawn = reachability::coverage(seed)?;
+            let missing = Vec::from_iter(wanted.difference(&drawn));
+            ensure!(
+                missing.is_empty(),
+                "seed {seed} no longer draws {missing:?}: look for another with `reachability::coverage`"
+            );
+        }
+        Ok(())
     }
-    Ok(())
 }

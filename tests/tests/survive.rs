@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{check_no_loss, wait_answers};
-use weave_tests::lab::{Container, Host, Lab, Plan};
+use weave_tests::lab::{Container, Host, Lab, Options, Plan};
 use weave_tests::process::{Background, LIMIT, wait_for};
 use weave_tests::traffic::Stream;
 

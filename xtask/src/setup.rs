@@ -50,7 +50,7 @@ const FIRST_TIER: [(&str, &str); 5] = [
     ("redis-server", "redis-server"),
 ];
 /// Programs that single tests of the later tiers need.
-const LATER_TIERS: [(&str, &str); 13] = [
+const LATER_TIERS: [(&str, &str); 15] = [
     ("chromium", "chromium"),
     ("firewalld", "firewalld"),
     ("musl-gcc", "musl-tools"),
@@ -70,17 +70,17 @@ const LATER_TIERS: [(&str, &str); 13] = [
         "/usr/share/gocode/src/github.com/weaveworks/mesh/router.go",
         "golang-github-weaveworks-mesh-dev",
     ),
-];
-/// Plugins and library of the CNI project, and the client for containerd's CRI.
-pub const CNI: [(&str, &str); 4] = [
-    ("/usr/lib/cni/portmap", "containernetworking-plugins"),
+    // The build of cnitool needs these two.
     (
         "/usr/share/gocode/src/github.com/containernetworking/cni/libcni/api.go",
         "golang-github-appc-cni-dev",
     ),
-    ("curl", "curl"),
-    // Unpacks the source of cnitool.
     ("xz", "xz-utils"),
+];
+/// Plugins of the CNI project, and the client for containerd's CRI.
+pub const CNI: [(&str, &str); 2] = [
+    ("/usr/lib/cni/portmap", "containernetworking-plugins"),
+    ("curl", "curl"),
 ];
 /// Programs that only measurements need, installed by `cargo xtask setup --bench`.
 pub const BENCH: [(&str, &str); 2] = [("dnsperf", "dnsperf"), ("dnsmasq", "dnsmasq-base")];
@@ -198,13 +198,15 @@ pub fn for_tests(tier: Tier) -> Result<()> {
     let lock = fs::File::create(target().join("setup.lock"))?;
     lock.lock()?;
     need(&PROGRAMS)?;
-    let mut programs = [&DOCKER[..], &FIRST_TIER].concat();
+    let mut programs = [&DOCKER[..], &CNI, &FIRST_TIER].concat();
     let mut steps: Vec<fn() -> Result<()>> = vec![mount_bpf_file_system, crate::docker::install_compose];
     if tier > Tier::First {
-        programs.extend(CNI.iter().chain(&LATER_TIERS));
+        programs.extend(LATER_TIERS);
         steps.push(crate::cnitool::build);
-        steps.push(crate::schemathesis::install);
         steps.push(crate::provisioning::download);
+    }
+    if tier == Tier::Third {
+        steps.push(crate::schemathesis::install);
     }
     install_test_packages(&programs);
     for step in steps {

@@ -22,7 +22,7 @@
 //! must agree with the wire. Allowed probes
 //! are repeated until they arrive. Forbidden ones count as blocked when allowed ones that were sent after them have
 //! arrived. A difference prints the seed and all commands. `cargo xtask soak --only reachability` runs 200
-//! configurations (`--configurations`, `--seed`). CONTRIBUTING.md says how a feature adds itself.
+//! configurations (`--configurations`, `--seed`). tests/README.md says how a feature adds itself.
 
 mod changes;
 pub mod cluster;

@@ -19,7 +19,41 @@ pub enum Tier {
 
 /// Tiers by the name of a test, module, test program or crate. The last line that matches a test counts, and a test without
 /// any is in the first tier.
-const DECLARATIONS: &[(&str, Tier)] = &[(END_TO_END, Tier::Second)];
+#[rustfmt::skip]
+const DECLARATIONS: &[(&str, Tier)] = &[
+    (END_TO_END, Tier::Second),
+    ("alerts", Tier::Second),
+    ("weave-sim", Tier::Second),
+    // One seed of everything together, and the short simulations.
+    ("sim_cluster::runs_with_the_same_seed_are_identical", Tier::First),
+    ("sim_addresses", Tier::First),
+    ("sim_disk", Tier::First),
+    ("sim_members", Tier::First),
+    ("sim_names", Tier::First),
+    ("sim_policy", Tier::First),
+    ("sim_protocol", Tier::First),
+    // README: one command joins a host, also from behind NAT, and containers find each other by name.
+    ("documents::guides::getting_started", Tier::First),
+    ("documents::guides::home_and_cloud", Tier::First),
+    ("documents::tests", Tier::First),
+    // README: Compose files, policies, sandboxes, the cause of a failure, the map, and the migration.
+    ("documents::guides::compose_on_three_servers", Tier::First),
+    ("reachability::a_member_with_dockers_plugin_and_expose_follows_the_model", Tier::First),
+    ("reachability::tests", Tier::First),
+    ("documents::guides::sandbox_and_troubleshooting", Tier::First),
+    ("inspect::a_suggested_policy_allows_what_was_seen_and_nothing_else", Tier::First),
+    ("documents::guides::leaving_weave_net", Tier::First),
+    // README: containerd. podman and Kubernetes use the same plugin, and their own tests install much more.
+    ("cni_runtimes::containerd_attaches_pods", Tier::First),
+    // README: encryption, the fast path in trusted subnets, and the line for developers.
+    ("nat::a_relay_never_has_the_plain_text", Tier::First),
+    ("e2e::kernel", Tier::First),
+    ("documents::the_line_for_developers_launches_the_fast_path", Tier::First),
+    // Fuzzing and soak tests.
+    ("api::no_request_causes_a_server_error_or_a_response_outside_the_schema", Tier::Third),
+    ("plugin::the_number_of_threads_does_not_grow_with_containers", Tier::Third),
+    ("sleeve_impaired::a_short_soak_test_finds_no_problem", Tier::Third),
+];
 
 impl Tier {
     /// Returns the tier of a test.
