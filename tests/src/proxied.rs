@@ -203,10 +203,28 @@ pub fn response(text: &str) -> Result<(u16, String)> {
 /// # Errors
 /// If there is no response, or the connection is not closed.
 pub fn raw(socket: &Path, request: impl AsRef<[u8]>) -> Result<String> {
+    read_all(send(socket, request.as_ref())?)
+}
+
+/// Like [`raw`], but then closes the sending side, which ends the input of a hijacked connection. Docker 28 would cancel any
+/// other request.
+///
+/// # Errors
+/// As [`raw`].
+pub fn raw_with_input(socket: &Path, request: &str) -> Result<String> {
+    let stream = send(socket, request.as_bytes())?;
+    stream.shutdown(Shutdown::Write)?;
+    read_all(stream)
+}
+
+fn send(socket: &Path, request: &[u8]) -> Result<UnixStream> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(LIMIT))?;
-    stream.write_all(request.as_ref())?;
-    stream.shutdown(Shutdown::Write)?;
+    stream.write_all(request)?;
+    Ok(stream)
+}
+
+fn read_all(mut stream: UnixStream) -> Result<String> {
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     Ok(answer)

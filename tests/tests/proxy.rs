@@ -10,7 +10,7 @@ use weave_tests::certificates::Certificates;
 use weave_tests::engine::{Engine, GATEWAY, directory};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{self, Background, LIMIT, wait_for};
-use weave_tests::proxied::{INTERFACE, SLEEP, World};
+use weave_tests::proxied::{INTERFACE, SLEEP, World, raw_with_input};
 
 /// Checks that status, report, `env` and `config` show the proxy's address, and that its socket has the same
 /// permissions as Docker's.
@@ -302,10 +302,13 @@ fn check_streams(world: &World<'_>) -> Result<()> {
         .split('"')
         .nth(3)
         .context("the response contains no exec ID")?;
-    let answer = world.raw(format!(
-        "POST /v1.41/exec/{id}/start HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\n\
+    let answer = raw_with_input(
+        &world.socket(),
+        &format!(
+            "POST /v1.41/exec/{id}/start HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\n\
          Content-Length: 28\r\n\r\n{{\"Detach\":false,\"Tty\":false}}hello"
-    ))?;
+        ),
+    )?;
     // The response must be a raw stream, not "chunked" or "Chunked". Docker's frame header ends with the length, 5.
     let head = "HTTP/1.1 200 OK\r\nContent-Type: application/vnd.docker.raw-stream\r\n";
     ensure!(

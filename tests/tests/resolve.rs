@@ -144,6 +144,7 @@ fn launch(lab: &Lab) -> Result<()> {
     lab.launch_all(&[])?;
     lab.grant_all("10.2.1.0/24")?;
     lab.grant_all("fd01::/64")?;
+    lab.grant_all("fe80::/64")?;
     let others = lab.hosts().len() - 1;
     let mut hosts = lab.hosts().iter();
     hosts.try_for_each(|host| host.wait_connections(others, "established unencrypted fastdp"))

@@ -272,8 +272,9 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
     let remote = connections.split_whitespace().nth(1);
     let expected = SocketAddr::new(first.address(), 6783).to_string();
     ensure!(remote == Some(expected.as_str()), "{connections}");
-    // No address ring exists before the first request for an address.
-    ensure!(page("ipam")?.is_empty(), "{}", page("ipam")?);
+    // The admin has all addresses until the first request for one.
+    let owners = page("ipam")?;
+    ensure!(owners.lines().count() == 1 && owners.contains("(h1)"), "{owners}");
     Ok(())
 }
 

@@ -275,10 +275,10 @@ fn docker_starts_although_weave_cannot() {
             docker(&systemd, &[&run[..], &SLEEP].concat())?.ok()?;
         }
         systemd.sh("docker run -d --restart=always --stop-signal=KILL --net=container:weave --name=sidecar box sleep 100000")?;
-        for name in ["kept", "stopped"] {
+        for name in ["kept", "stopped", "retried"] {
             systemd.sh(&format!("docker run -d --restart=unless-stopped --stop-signal=KILL --net=weave --name={name} box sleep 100000"))?;
         }
-        systemd.sh("docker stop stopped")?;
+        systemd.sh("docker stop stopped retried")?;
         let running = || systemd.sh("docker ps --format '{{.Names}}' | sort | xargs");
 
         // The units stop and start as in a reboot, in which the data files are damaged.
@@ -286,17 +286,23 @@ fn docker_starts_although_weave_cannot() {
         systemd.sh("cd /var/lib/weave; cp weave.redb backup; truncate -s 1000 weave.redb; test -e weave-networks.json; echo damaged >weave-networks.json")?;
         systemd.sh("systemctl start --no-block weave; systemctl start docker")?;
         ensure!(running()? == "bridge\n", "{}", running()?);
-        // For Docker, a refused start doesn't undo `docker stop`.
-        ensure!(!docker(&systemd, &["start", "stopped"])?.success());
+        // A refused start undoes `docker stop` for Docker 28, but not for 20.10. weave follows the engine.
+        ensure!(!docker(&systemd, &["start", "retried"])?.success());
+        let record = systemd.sh("cat /var/lib/docker/containers/$(docker inspect --format '{{.Id}}' retried)/config.v2.json")?;
+        let expected = if record.contains(r#""HasBeenManuallyStopped":true"#) {
+            "bridge kept sidecar weave\n"
+        } else {
+            "bridge kept retried sidecar weave\n"
+        };
 
         // Once weave runs, it starts the containers that Docker has given up on. A hung standby process doesn't prevent that.
         systemd.sh("kill -STOP $(cat /run/weave/weave-standby.pid); cd /var/lib/weave; mv backup weave.redb")?;
         wait_for("all containers to run", LIMIT, || {
             let errors = "docker ps --all --quiet | xargs docker inspect --format '{{.Name}}: {{.State.Status}} {{.State.Error}}'";
-            ensure!(running()? == "bridge kept sidecar weave\n", "{}", systemd.sh(errors)?);
+            ensure!(running()? == expected, "{}", systemd.sh(errors)?);
             Ok(Some(()))
         })?;
-        systemd.sh("docker rm --force kept stopped")?;
+        systemd.sh("docker rm --force kept stopped retried")?;
 
         // Without a daemon, systemd replaces a hung standby process.
         systemd.weave(&["stop"])?.ok()?;

@@ -425,7 +425,10 @@ impl Host {
         let (peer, nick) = (self.peer_name(), self.name());
         command.args(["launch", "--no-restart", "--name", &peer, "--nickname", &nick]);
         self.options.apply(&mut command);
-        command.args(args).args(self.peer.map(|peer| peer.to_string()));
+        command.args(args);
+        if !args.contains(&"--resume") {
+            command.args(self.peer.map(|peer| peer.to_string()));
+        }
         process::run(&mut command, LIMIT)?.ok().map(drop)
     }
 

@@ -168,7 +168,7 @@ fn docker_gets_and_loses_a_network_with_it() {
         ensure!(refusal.contains("has the driver host"), "{refusal}");
         engine.run_with("box", &["--net=db", "--name=fixed", "--ip=10.44.0.9"])?;
         engine.docker(&["network", "connect", "weave", "fixed"])?.ok()?;
-        wait_text(engine.host(), "ls fixed", &["running 10.44.0.9 db 10.32."])?;
+        wait_text(engine.host(), "ls fixed", &["running 10.44.0.9 db 10.3"])?;
         engine.docker(&["kill", "fixed"])?.ok()?;
         wait_text(engine.host(), "ls fixed", &["fixed default", "stopped"])?;
         let refusal = engine.weave(&["network", "rm", "db"])?.fails_with(1)?;

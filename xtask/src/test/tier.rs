@@ -52,6 +52,7 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     // Fuzzing and soak tests.
     ("api::no_request_causes_a_server_error_or_a_response_outside_the_schema", Tier::Third),
     ("plugin::the_number_of_threads_does_not_grow_with_containers", Tier::Third),
+    ("policy::sandbox::no_connection_is_denied_however_often_the_addresses_of_a_name_change", Tier::Third),
     ("sleeve_impaired::a_short_soak_test_finds_no_problem", Tier::Third),
 ];
 
