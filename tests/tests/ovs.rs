@@ -225,7 +225,7 @@ fn a_host_without_bpf_uses_open_vswitch() {
 #[ignore = "needs root, Open vSwitch"]
 fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
     let plan = Plan::line(3)
-        .trusted()
+        .without_keys()
         .dual_stack()
         .options(bpf_forbidden())
         .underlay(Underlay::Both);
@@ -293,7 +293,7 @@ fn the_kernel_floods_and_relays_between_ipv4_ipv6_and_sleeve() {
 #[ignore = "needs root, Open vSwitch"]
 fn a_broadcast_arrives_once_in_a_triangle() {
     Plan::mesh(3)
-        .trusted()
+        .without_keys()
         .dual_stack()
         .options(bpf_forbidden())
         .test("ovs-triangle", |lab: &Lab| {
@@ -479,7 +479,7 @@ fn traffic_is_encrypted_and_never_in_clear() {
 #[test]
 #[ignore = "needs root, Open vSwitch"]
 fn source_validation_mac_moves_and_policy_work() {
-    Plan::mesh(2).trusted().dual_stack().underlay(Underlay::Ipv4).options(explicit_ovs()).test("ovs-checks", |lab: &Lab| {
+    Plan::mesh(2).without_keys().dual_stack().underlay(Underlay::Ipv4).options(explicit_ovs()).test("ovs-checks", |lab: &Lab| {
         let ends = launch(lab)?;
         let ((one, two), first, second) = (first_and_last(&ends)?, lab.host(1)?, lab.host(2)?);
 
