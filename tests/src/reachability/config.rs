@@ -246,7 +246,7 @@ impl Host {
     }
 }
 
-/// How the hosts know that they belong together.
+/// Kind of authentication between the hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Membership {
     #[default]

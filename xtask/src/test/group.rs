@@ -30,8 +30,7 @@ const GROUPS: [Group; 4] = [
     Group {
         name: "core-datapaths",
         members: &[
-            "kernel",
-            "esp::esp_passes_nat_for_hosts_behind_one_address_and_for_a_punched_pair",
+            "kernel::each_program_is_cheap_to_verify",
             "esp::keys_and_the_password_change_without_a_lost_packet",
             "esp::other_programs_cannot_turn_the_encryption_off",
             "esp::traffic_is_esp_in_all_lanes",
