@@ -146,13 +146,6 @@ impl<A: Application> MeshWorld<A> {
         self.carry_out(node, Vec::new());
     }
 
-    /// Gives a peer new targets, like `weave connect`.
-    pub fn connect(&mut self, node: usize, to: &[usize]) {
-        let peers = self.underlay.targets(node, to);
-        let replace = false;
-        self.input(node, Input::Connect { peers, replace });
-    }
-
     /// Starts a new process with the state in `app` and the targets `direct`.
     pub fn restart(&mut self, node: usize, app: A, direct: &[usize]) {
         let mesh = self.fresh_mesh(node);

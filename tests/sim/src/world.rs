@@ -406,6 +406,13 @@ impl<P: Process> World<P> {
         1_700_000_000 + self.now.as_secs() as i64 + self.nodes[node].skew
     }
 
+    /// Gives a peer new targets, like `weave connect`.
+    pub fn connect(&mut self, node: usize, to: &[usize]) {
+        let peers = self.underlay.targets(node, to);
+        let replace = false;
+        self.input(node, Input::Connect { peers, replace });
+    }
+
     /// Passes an event to a peer's mesh, and handles the results.
     pub fn input(&mut self, node: usize, input: Input) {
         P::on_input(self, node, input);

@@ -25,17 +25,25 @@ fn frames_are_forwarded_throughout_a_restart_however_slow_the_kernels_are() {
             has_password: seed % 5 == 0,
             has_fast_path: true,
         });
+        // Both dial, as hosts with keys do, so one connection may replace the other.
         world.launch(0, &[1]);
-        world.launch(1, &[]);
+        world.launch(1, &[0]);
         world.run(10);
         world.delay_kernel(usize::from(seed % 4 < 2), Duration::from_millis(seed * 10));
         let restarted = usize::from(seed % 2 == 1);
         world.crash(restarted);
+        world.run_for(Duration::from_millis(seed % 7 * 500));
         world.launch(restarted, &[1 - restarted]);
+        if seed % 3 > 0 {
+            world.connect(1 - restarted, &[restarted]);
+        }
         for _ in 0..10_000 {
             world.run_for(STEP);
             if !(world.forwards(0, 1) && world.forwards(1, 0)) {
                 world.fail("frames are lost");
+            }
+            if !(world.floods(0, 1) && world.floods(1, 0)) {
+                world.fail("floods are lost");
             }
         }
         world.run_until("a connection", 0, |world| world.full_mesh());

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use rand::RngExt;
-use weave_common::{Heartbeat, NextHop, host_ip, ip_addr};
+use weave_common::{FLOOD_SLEEVE, Heartbeat, NextHop, host_ip, ip_addr};
 use weave_mesh::ConnId;
 use weave_mesh::crypto::SessionKey;
 use weave_node::Input;
@@ -20,7 +20,7 @@ use weave_types::name::{PeerName, ShortId};
 use super::Event;
 use super::packets::{Content, Frame, Packet, Wrapping};
 use crate::underlay::{Dropped, Header, INTERFACE_MTU};
-use crate::{Daemon, Interface, Protocol, World, node_of};
+use crate::{Daemon, Interface, Protocol, World, name, node_of};
 
 /// Maximum time of a change in the kernel, in microseconds.
 const KERNEL_TIME: u64 = 1000;
@@ -220,13 +220,27 @@ impl World<Daemon> {
             return false;
         };
         let source = self.underlay.target(to, from);
-        matches!(
-            self.nodes[to]
-                .data_path
-                .kernel
-                .decapsulate(self.now, &seal, source),
-            Ok(Some(_))
-        )
+        let receiver = &self.nodes[to].data_path.kernel;
+        let sender = receiver.decapsulate(self.now, &seal, source).ok().flatten();
+        sender.is_some() && sender == self.nodes[from].node().mesh().own().and_then(|own| own.short_id)
+    }
+
+    /// Returns whether the kernel of one host sends its neighbour a copy of each flood that begins there.
+    #[must_use]
+    pub fn floods(&self, from: usize, to: usize) -> bool {
+        let tables = &self.nodes[from].data_path.kernel.tables;
+        let own_id = tables.short_ids.get(&name(from));
+        let entry = own_id.and_then(|id| tables.floods.get(&u32::from(*id)));
+        let (Some(entry), Some(hop)) = (entry, self.next_hop(from, to)) else {
+            return false;
+        };
+        let copy = if hop.flags & NextHop::SLEEVE == 0 {
+            hop.via
+        } else {
+            FLOOD_SLEEVE.into()
+        };
+        let copies = &entry.hops[..entry.count as usize];
+        copies.iter().any(|listed| u32::from(*listed) == copy) && self.forwards(from, to)
     }
 
     pub(super) fn send_heartbeat(
