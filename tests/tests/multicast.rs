@@ -179,12 +179,11 @@ fn stream_without_loss(from: &Container, listener: &UdpSocket, done: &AtomicBool
     Ok(())
 }
 
-/// The cluster is open, so that only one host dials. With host keys both do, which can lose a datagram (docs/limits.md).
 #[test]
 #[ignore = "needs root"]
 fn listeners_lose_nothing_while_a_daemon_is_away() {
     Plan::mesh(2)
-        .without_keys()
+        .trusted()
         .dual_stack()
         .test("groups-restart", |lab| {
             let (ends, done) = (launch(lab)?, AtomicBool::new(false));

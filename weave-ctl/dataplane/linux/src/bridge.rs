@@ -170,6 +170,11 @@ pub async fn add_overlay_port(
     flags: PortFlags,
 ) -> Result<Link, NetError> {
     set_max_mtu(nl, link).await?;
+    if link.master != Some(bridge.index) {
+        // Until the port is isolated, the bridge would flood the frames of other hosts to it, and their senders would be learnt
+        // as local.
+        nl.set_down(link).await?;
+    }
     add_port(nl, link, bridge).await?;
     let options = LinkBridgePort::new(link.index)
         .learning(true)
@@ -536,6 +541,29 @@ mod tests {
             assert_eq!(sysctl(nl.ns(), &ipv6).await, "1");
             for flag in ["flood", "mcast_flood", "bcast_flood"] {
                 assert_eq!(slave[flag], flood, "{name} {flag}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn an_overlay_port_is_isolated_before_it_forwards() {
+        let nl = new_host().await;
+        let bridge = ensure(&nl, &config(1376)).await.unwrap();
+        ip(nl.ns(), "link add tap0 up type veth peer name other").await;
+        let mut changes = crate::watch::Watcher::open(nl.ns()).await.unwrap();
+        let flags = PortFlags {
+            isolated: true,
+            flood: false,
+        };
+        let tap = nl.link("tap0").await.unwrap();
+        add_overlay_port(&nl, &tap, &bridge, flags).await.unwrap();
+        loop {
+            if let crate::watch::Change::Link(link) = changes.next().await.unwrap()
+                && link.up
+                && let Some(port) = link.port
+            {
+                return assert!(port.isolated);
             }
         }
     }
