@@ -9,7 +9,7 @@ use weave_ipam::mode::InitMode;
 use weave_mesh::core::Input;
 use weave_mesh::message::{Envelope, Message};
 use weave_networks::{CHANNEL, Request};
-use weave_sim::{ClientRequest, Daemon, Launch, Settings, World, name};
+use weave_sim::{ClientRequest, Daemon, Launch, Settings, Stall, World, name};
 use weave_types::address::Cidr;
 use weave_types::network::{Holder, Network, NetworkSpec, State, halves};
 
@@ -136,6 +136,23 @@ fn names_that_all_hosts_create_at_once_get_one_subnet_each() {
         cluster.succeed();
         assert_eq!(cluster.conflicts(), [], "seed {seed}");
         assert_eq!(cluster.agree().len(), 12);
+    }
+}
+
+#[test]
+fn a_slow_arbiter_is_waited_for() {
+    let mut cluster = Cluster::new(0, 3, SMALL_RANGE);
+    for slow in 0..3 {
+        cluster.0.stall(slow, Stall::Busy);
+        for node in (0..3).filter(|node| *node != slow) {
+            for number in 0..4 {
+                cluster.create(node, &format!("n{slow}-{number}"), None);
+            }
+        }
+        cluster.0.run(8);
+        cluster.0.resume(slow);
+        cluster.succeed();
+        assert_eq!(cluster.conflicts(), [], "host {slow} was slow");
     }
 }
 

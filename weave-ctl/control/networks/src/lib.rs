@@ -14,6 +14,7 @@
 //!
 //! **The older network wins** if two meet after a partition. Containers are never renumbered: the table marks the
 //! younger network until they have been recreated.
+#![forbid(unsafe_code)]
 
 mod arbiter;
 mod channel;

@@ -20,12 +20,17 @@ use crate::registry::View;
 
 /// Interval at which a request repeats its message.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Time after which an arbiter that has not decided is passed over. It may have crashed, or run Weave Net.
+/// Time after which an arbiter that has not decided is passed over, if it may run Weave Net, which never answers.
 const ARBITER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for an arbiter that runs weave. It is only slow, as one that has crashed or is cut off leaves the topology sooner.
+/// Another arbiter may grant the same name with another subnet.
+const SLOW_ARBITER_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time for which later requests pass over that arbiter too.
 const SILENT_TIME: Duration = Duration::from_secs(60);
-/// Time limit of a creation.
-const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time limit of a creation on a host without an address ring.
+const RING_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time limit of any other creation.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time limit of a removal. A network that seems to be in use also waits, as its last container may just have ended.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -152,7 +157,7 @@ impl Requests {
         self.silent.retain(|_, until| now < *until);
         let mut messages = Vec::new();
         for (id, mut pending) in std::mem::take(&mut self.pending) {
-            if let Some(arbiter) = pending.search.take_overdue(now) {
+            if let Some(arbiter) = pending.search.take_overdue(now, |arbiter| patience(out, arbiter)) {
                 self.silent.insert(arbiter, now + SILENT_TIME);
             }
             let responds = |peer| peer == view.own || out.is_known(peer) && !self.silent.contains_key(&peer);
@@ -168,6 +173,16 @@ impl Requests {
             }
         }
         messages
+    }
+}
+
+/// Returns the time for which a host's verdict is waited for.
+fn patience(out: &dyn ChannelContext, arbiter: PeerName) -> Duration {
+    let is_weave_neighbour = || !out.is_weave_net(arbiter) && out.membership().neighbours.contains(&arbiter);
+    if out.locked_keys().is_some() || is_weave_neighbour() {
+        SLOW_ARBITER_TIMEOUT
+    } else {
+        ARBITER_TIMEOUT
     }
 }
 
@@ -235,10 +250,11 @@ impl Pending {
         if view.table.all().len() >= MAX_NETWORKS {
             return Err(NetworkError::TooMany);
         }
+        if view.ring.is_none() && now >= self.since + RING_TIMEOUT {
+            return Err(NetworkError::NoRing);
+        }
         if now >= self.since + CREATE_TIMEOUT {
-            return Err(view
-                .ring
-                .map_or(NetworkError::NoRing, |_| NetworkError::Exhausted(pool.0)));
+            return Err(NetworkError::Exhausted(pool.0));
         }
         let awaits_records = !view.is_settled && now < self.since + ARBITER_TIMEOUT;
         if view.ring.is_none() || awaits_records || now < self.send_at {
@@ -299,10 +315,10 @@ impl Pending {
 
 impl Search {
     /// Ends a proposal that has timed out, and returns its arbiter.
-    fn take_overdue(&mut self, now: Now) -> Option<PeerName> {
+    fn take_overdue(&mut self, now: Now, patience: impl Fn(PeerName) -> Duration) -> Option<PeerName> {
         let proposal = self
             .proposal
-            .take_if(|open| now >= open.since + ARBITER_TIMEOUT)?;
+            .take_if(|open| now >= open.since + patience(open.arbiter))?;
         self.prefers_own = true;
         Some(proposal.arbiter)
     }

@@ -96,7 +96,7 @@ impl NodeHandle {
         self.ask(Request::Started).await
     }
 
-    /// Finds or creates a named network, and keeps it for the holder. Waits for other hosts for at most 15 s.
+    /// Finds or creates a named network, and keeps it for the holder. Waits for other hosts for at most 90 s.
     ///
     /// # Errors
     /// If the network exists with other properties, no subnet can be had, or the disk fails.

@@ -27,13 +27,13 @@ fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
             let what =
                 format!("the network {name} ({subnet}) is superseded by an older one with the same name");
             Finding::problem(Code::NetworkSuperseded, what).why(
-                "both were created during a partition; the containers of one don't reach those of the other",
+                "both were created while their hosts did not answer each other; the containers of one don't reach those of the other",
             )
         }
         NetworkState::Blocked => {
             let what = format!("the network {name} ({subnet}) is blocked, because it overlaps an older one");
             Finding::problem(Code::NetworkBlocked, what).why(
-                "both were created during a partition; its containers are cut off, so that the two don't mix",
+                "both were created while their hosts did not answer each other; its containers are cut off, so that the two don't mix",
             )
         }
     };
