@@ -42,11 +42,15 @@ impl Allocator {
         gained
     }
 
-    /// Finds a peer by nickname, else by name. Of several peers with the same nickname (after a reset of the
+    /// Finds the owner of a range by name, or any peer by nickname, else by name. Of several peers with the same nickname (after a reset of the
     /// host), prefers one that owns a range, then one that is unreachable.
     pub(super) fn find_peer(&mut self, out: &dyn ChannelContext, text: &str) -> Option<PeerName> {
         self.learn_owner_nicknames(out);
         let owners = self.ring.owners();
+        // Any host can take the name of an owner for its nickname.
+        if let Some(owner) = text.parse().ok().filter(|peer| owners.contains(peer)) {
+            return Some(owner);
+        }
         let all = self.peers.nicknames.iter();
         let named = all.filter_map(|(name, nickname)| (nickname == text).then_some(*name));
         named

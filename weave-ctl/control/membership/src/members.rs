@@ -49,10 +49,15 @@ impl Members {
         &self.credentials.roster
     }
 
-    /// Returns the member or admin with this name.
+    /// Returns the member or admin with this name. Admins that are apart can admit two; the name then has the lesser rights.
     #[must_use]
     pub fn get(&self, peer: PeerName) -> Option<&Host> {
-        self.roster().member(*self.keys.get(&peer)?.first()?)
+        let hosts = self
+            .keys
+            .get(&peer)?
+            .iter()
+            .filter_map(|key| self.roster().member(*key));
+        hosts.min_by_key(|host| (!host.has_scope(), host.role == Role::Admin))
     }
 
     /// Returns whether the roster has a host with this name, be it a revoked one. It has no ephemeral hosts that were removed.

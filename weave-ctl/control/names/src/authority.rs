@@ -101,8 +101,7 @@ impl Authority {
             return Ok(());
         };
         let project = scope.project().unwrap_or(DEFAULT_PROJECT);
-        let is_own_name = scope == Scope::Plain && head.eq_ignore_ascii_case(&host.nickname);
-        if !host.may_run(project) && !is_own_name {
+        if !host.may_run(project) {
             return Err(Refusal::Project(project.to_owned()));
         }
         if let Some(network) = id.tags().network

@@ -253,22 +253,25 @@ impl<'a> Search<'a> {
             return false;
         }
         let zone = self.zone;
-        for (name, suffix) in splits(head) {
-            if !self.may_qualify(suffix) {
-                continue;
-            }
-            if self.take(name, |one| zone.is_active(one) && names_network(suffix, one))
-                || self.take(name, |one| zone.is_active(one) && is_project(suffix, &one.scope))
-            {
-                keep_one_network(self.found);
-                return true;
-            }
-        }
         // A host with a scope must not answer for another project's short name, nor make it ambiguous.
         let is_limited = |one: &Answer| {
             let origin = zone.members.as_ref().and_then(|members| members.get(one.origin));
             !one.local && origin.is_some_and(Host::has_scope)
         };
+        for (name, suffix) in splits(head) {
+            if !self.may_qualify(suffix) {
+                continue;
+            }
+            let is_on_network = |one: &Answer| zone.is_active(one) && names_network(suffix, one);
+            // Such a host chooses the names of its networks, so these come after those of projects.
+            if self.take(name, |one| is_on_network(one) && !is_limited(one))
+                || self.take(name, |one| zone.is_active(one) && is_project(suffix, &one.scope))
+                || self.take(name, is_on_network)
+            {
+                keep_one_network(self.found);
+                return true;
+            }
+        }
         if !is_single_label(head) || !self.take(head, |one| zone.is_active(one) && !is_limited(one)) {
             return false;
         }

@@ -108,11 +108,8 @@ impl Zone {
         let Some(members) = &self.members else {
             return true;
         };
-        // Clouds put the name of each machine into a search domain, and machines are often named after their service.
         let origin = members.get(answer.origin);
-        if answer.local
-            || origin.is_some_and(|host| host.may_shadow(head) || host.nickname.eq_ignore_ascii_case(head))
-        {
+        if answer.local || origin.is_some_and(|host| host.may_shadow(head)) {
             return true;
         }
         // As on a bridge, a short name belongs to the networks and the project that the asker's owner has chosen.

@@ -342,12 +342,17 @@ impl Trust {
         }
         let admin = invitation.is_admin;
         let label = format!("{}({})", host.name, host.nickname);
+        let is_plain = |c: char| c.is_alphanumeric() || "-_.".contains(c);
         match () {
             () if self.is_clone || !ours.roster.is_admin(ours.key.public()) => return Err(Refusal::NotAdmin),
             () if self.is_on_hold => return Err(Refusal::NotSaved),
             // Every host joins with a new key.
             () if ours.roster.hosts().contains_key(&key) => return Err(Refusal::Unacceptable),
             () if ours.roster.names().contains(&host.name) => return Err(Refusal::NameTaken),
+            // Messages suggest commands with this name, which admins paste into a shell.
+            () if host.nickname.starts_with('-') || !host.nickname.chars().all(is_plain) => {
+                return Err(Refusal::Nickname);
+            }
             () => {}
         }
         let admission = Statement::Admit {

@@ -235,6 +235,10 @@ pub enum Refusal {
         "a member has this host's peer name: revoke that member first, or run 'weave reset' here and join without --name"
     )]
     NameTaken,
+    #[error(
+        "this host's name has characters other than letters, digits, '-', '_' and '.': choose another with --nickname"
+    )]
+    Nickname,
     #[error("it cannot save the admission: see 'weave doctor' there, and get a new token")]
     NotSaved,
     #[error("it cannot sign this admission: the nickname is not valid, or the roster is full")]
@@ -587,6 +591,18 @@ impl Roster {
             Statement::Admit { key, token, .. } if *token == Some(id) => self.hosts.get_key_value(key),
             _ => None,
         })
+    }
+
+    /// Returns the other members that were admitted with the same token as a host.
+    #[must_use]
+    pub fn sharing_token_with(&self, host: PublicKey) -> BTreeMap<&PublicKey, &Host> {
+        let tokens = self.records.values().filter_map(|one| match one.statement {
+            Statement::Admit { key, token, .. } if key == host => token,
+            _ => None,
+        });
+        let all = tokens.flat_map(|id| self.admitted_with(id));
+        all.filter(|(key, other)| **key != host && other.is_member())
+            .collect()
     }
 
     /// Returns whether a key is out only because admins have revoked each other, so that its revoker may be the attacker.

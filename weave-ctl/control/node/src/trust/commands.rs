@@ -89,14 +89,20 @@ fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
     if let Some(key) = text.parse().ok().filter(|key| roster.hosts().contains_key(key)) {
         return Ok(key);
     }
-    let fits = |(key, host): &(&PublicKey, &Host)| {
+    let is_in_roster = |key: &PublicKey, host: &Host| {
         let is_key = text.len() >= 8 && key.to_string().starts_with(text);
-        let is_announced = mesh.peer(host.name).is_some_and(|peer| peer.nickname == text);
-        is_key || is_announced || host.nickname == text || host.name.to_string() == text
+        is_key || host.nickname == text || host.name.to_string() == text
+    };
+    let fits = |(key, host): &(&PublicKey, &Host)| {
+        is_in_roster(key, host) || mesh.peer(host.name).is_some_and(|peer| peer.nickname == text)
     };
     let found = Vec::from_iter(roster.hosts().iter().filter(fits));
     let members = Vec::from_iter(found.iter().filter(|(_, host)| host.role != Role::Revoked));
     match (members.as_slice(), found.first()) {
+        ([(key, host)], _) if !is_in_roster(key, host) => Err(format!(
+            "the host that calls itself {text} has joined as {}. Give that name, or its key: {key}",
+            host.nickname
+        )),
         ([(key, _)], _) | ([], Some((key, _))) => Ok(**key),
         ([], None) => Err(format!(
             "no host is called {text}: see 'weave hosts'. An ephemeral host that has left can return until its token is withdrawn"
@@ -336,7 +342,13 @@ impl Trust {
         };
         let excluded = roster.hosts().iter().filter(is_excluded);
         let ended = valid_tokens_of(around, ours, key);
+        let sharing = after.sharing_token_with(key).into_iter();
+        let same_token = sharing.map(|(key, host)| cluster::JoinedHost {
+            nickname: host.nickname.clone(),
+            key: key.to_string(),
+        });
         Ok(Revoked {
+            same_token: same_token.collect(),
             nickname: host.nickname.clone(),
             key: key.to_string(),
             changed,

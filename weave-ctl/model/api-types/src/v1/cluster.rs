@@ -125,6 +125,14 @@ pub struct RevokeHost {
 }
 operation!(RevokeHost => Revoked, Route::post("/v1/hosts/revoke", Access::Operator).secret());
 
+/// Member that has joined with a token.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct JoinedHost {
+    pub nickname: String,
+    /// Public key, in hexadecimal.
+    pub key: String,
+}
+
 /// Host that has been revoked.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct Revoked {
@@ -135,6 +143,9 @@ pub struct Revoked {
     pub changed: bool,
     /// IDs of the invitations with which the host joined, and which now admit no more hosts.
     pub ended_invitations: Vec<String>,
+    /// Other members that joined with the same token. They stay members.
+    #[serde(default)]
+    pub same_token: Vec<JoinedHost>,
     /// Nicknames of the hosts that are excluded with it, such as the ephemeral hosts that it has invited.
     pub also_excluded: Vec<String>,
     /// Nicknames of the members that have not confirmed the revocation with their signature.
@@ -161,6 +172,15 @@ impl fmt::Display for Revoked {
                 f,
                 "The token {id:.8}, which it joined with, admits no more hosts."
             )?;
+        }
+        if !self.same_token.is_empty() {
+            writeln!(
+                f,
+                "These hosts joined with the same token, and stay members. Revoke any that you don't know:"
+            )?;
+        }
+        for JoinedHost { nickname, key } in &self.same_token {
+            writeln!(f, "  {key}  {nickname}")?;
         }
         if !self.also_excluded.is_empty() {
             let names = self.also_excluded.join(", ");
