@@ -48,7 +48,12 @@ fn invite(admin: &Host, options: &[&str]) -> Result<String> {
 /// Runs the line that `invite` prints.
 fn join(host: &Host, admin: &Host, options: &[&str]) -> Result<()> {
     let line = admin.weave(&[&["invite"], options].concat())?.ok()?;
-    let output = enter(host, "join", &Vec::from_iter(line.split_whitespace().skip(2)))?;
+    join_with(host, admin, &Vec::from_iter(line.split_whitespace().skip(2)))
+}
+
+/// Runs `join` with these arguments, and waits for the connection.
+fn join_with(host: &Host, admin: &Host, args: &[&str]) -> Result<()> {
+    let output = enter(host, "join", args)?;
     // A busy machine may need longer than the command waits.
     ensure!(
         output.success() || output.stdout.contains("keeps trying"),
@@ -64,7 +69,7 @@ fn revoke_host(admin: &Host, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Revokes a host while h3 cannot hear of it. Returns the record that the command prints for h3.
+/// Revokes a host while h3 cannot hear of it. Returns what the command prints.
 fn revoke_without_h3(admin: &Host, name: &str) -> Result<String> {
     let output = admin.weave(&["revoke", name])?;
     let names_h3 = |line: &str| line.contains("have not confirmed") && line.ends_with(" h3");
@@ -72,8 +77,15 @@ fn revoke_without_h3(admin: &Host, name: &str) -> Result<String> {
         output.code == UNCONFIRMED && output.stdout.lines().any(names_h3),
         "{output}"
     );
-    let record = output.stdout.split_whitespace().last();
-    Ok(record.unwrap_or_default().to_owned())
+    Ok(output.stdout)
+}
+
+/// Returns the nicknames of the hosts that, by the output of `revoke`, joined with the same token.
+fn joined_with_same_token(printed: &str) -> Vec<&str> {
+    let heading = "These hosts joined with the same token, and stay members. Revoke any that you don't know:";
+    let rest = printed.lines().skip_while(|line| *line != heading).skip(1);
+    let rows = rest.take_while(|line| line.starts_with("  "));
+    rows.filter_map(|row| row.split_whitespace().nth(1)).collect()
 }
 
 /// Waits until a command prints all these texts. Columns are separated by one space.
@@ -291,7 +303,8 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
     // One host is down, and its kernel goes on forwarding. The victim's daemon is dead, so it cannot comply.
     late.kill_daemon()?;
     victim.kill_daemon()?;
-    revoke_without_h3(admin, "h4")?;
+    let printed = revoke_without_h3(admin, "h4")?;
+    ensure!(joined_with_same_token(&printed).is_empty(), "{printed}");
     late.weave(&["launch", "--resume"])?.ok()?;
     for (host, end) in lab.hosts().iter().zip(&ends).take(3) {
         wait_roles(host, "h1:admin h2:member h3:member h4:revoked")?;
@@ -394,13 +407,16 @@ fn revoke_names_the_hosts_that_have_not_confirmed_and_its_record_tells_them() {
             unreachable!()
         };
         init(admin, &[])?;
-        join(rogue, admin, &[])?;
-        join(member, admin, &[])?;
+        let token = invite(admin, &["--uses", "2"])?;
+        join_with(rogue, admin, &[&token])?;
+        join_with(member, admin, &[&token])?;
         let ends = [rogue.endpoint("a")?, member.endpoint("b")?];
         ends[0].container.wait_ping(ends[1].ip)?;
 
         let partition = lab.partition(&[true, false, false])?;
-        let record = &revoke_without_h3(admin, "h2")?;
+        let printed = revoke_without_h3(admin, "h2")?;
+        let mut words = printed.split_whitespace().skip_while(|word| *word != "--apply");
+        let record = words.nth(1).context(printed.clone())?;
         ends[0].container.wait_ping(ends[1].ip)?;
 
         let truncated = &record[..record.len() - 8];
@@ -423,7 +439,9 @@ fn revoke_names_the_hosts_that_have_not_confirmed_and_its_record_tells_them() {
             admin,
             "weave-ctl revoke h2",
             &["All remaining hosts have confirmed"],
-        )
+        )?;
+        ensure!(joined_with_same_token(&printed) == ["h3"], "{printed}");
+        Ok(())
     });
 }
 

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::os::unix::fs::FileExt as _;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
 use weave_tests::engine::need;
 use weave_tests::hostile::stranger_features;
 use weave_tests::lab::{Lab, Options, Plan, Underlay, netns};
@@ -135,11 +136,13 @@ fn members_of_the_group_weave_can_make_changes() {
     Plan::mesh(1).test("group", |lab: &Lab| {
         need("curl")?;
         let host = lab.host(1)?;
+        host.install_key()?;
         // Only the daemon sees the group.
         let groups = host.run_dir().with_file_name("group");
         fs::write(&groups, "weave:x:4242:\n")?;
         let launch = "mount --bind \"$0\" /etc/group && weave-ctl launch --no-restart";
         host.exec(&["unshare", "--mount", "sh", "-c", launch, &groups.to_string_lossy()])?.ok()?;
+        let invitation = json!({"id": "ab".repeat(16), "uses": 1, "seconds": 600, "is_admin": true});
         for (group, may_change) in [(4243, false), (4242, true)] {
             host.sh(&format!(
                 "cd $WEAVE_RUN_DIR; setpriv --reuid=65534 --regid=65534 --groups={group} \
@@ -147,6 +150,15 @@ fn members_of_the_group_weave_can_make_changes() {
             ))?;
             let targets = host.weave(&["status", "targets"])?.ok()?;
             ensure!(targets.contains("192.0.2.1") == may_change, "group {group}: {targets}");
+
+            // On an admin, the group controls the cluster: it can invite another admin.
+            let answer = host.sh(&format!(
+                "cd $WEAVE_RUN_DIR; setpriv --reuid=65534 --regid=65534 --groups={group} \
+                 curl --silent --unix-socket control.sock --data '{invitation}' weave/v1/invitations/add || true"
+            ))?;
+            let listed = host.weave(&["invite", "--list"])?.ok()?;
+            let is_invited = listed.lines().any(|line| line.contains("abababab") && line.contains("admin"));
+            ensure!(is_invited == may_change, "group {group}: {answer}\n{listed}");
         }
         for (request, expected) in [
             ("127.0.0.1:6784/v1/services", r#"{"services":"#),

@@ -211,7 +211,9 @@ pub struct PortRules {
     /// UDP flow decide which end has begun it.
     pub grace_until_s: u32,
     /// 1 for the host end of an interface that weave has not made, such as Docker's `eth0` (control.md 6.9); otherwise 0.
-    pub is_secondary: u32,
+    pub is_secondary: u16,
+    /// 1 for a port of a container with the label `weave.egress`; otherwise 0.
+    pub is_sandbox: u16,
 }
 
 impl PortRules {

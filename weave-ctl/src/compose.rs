@@ -52,7 +52,8 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
     };
     let done = setup(&selection, env).await?;
     for warning in &done.warnings {
-        note(&format!("WARNING: {warning}"));
+        // The project chooses parts of the text, which must not pass for further messages.
+        note(&format!("WARNING: {}", warning.replace('\n', "\n  ")));
     }
     out(&describe(&done));
     Ok(())

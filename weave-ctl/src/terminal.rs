@@ -130,9 +130,10 @@ pub async fn watch(
             Err(failure) => format!("{}\n", failure.text.trim_end()),
         };
         first = false;
-        // The escape sequence clears the terminal.
-        let before = if terminal.is_terminal { "\x1b[H\x1b[J" } else { "" };
-        if super::try_out(&format!("{before}{text}")).is_err() {
+        if terminal.is_terminal {
+            weave_client::output::clear_screen();
+        }
+        if super::try_out(&text).is_err() {
             return Ok(());
         }
         tokio::select! {

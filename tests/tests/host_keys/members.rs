@@ -111,12 +111,19 @@ fn a_scope_limits_networks_names_labels_and_flows() {
             .ok()?;
             anyhow::Ok((container, address))
         };
+        member.weave(&["expose", "-h", "h2.weave.local"])?.ok()?;
         let (till, till_address) = attach(admin, "till", "shop")?;
         let (vault, vault_address) = attach(admin, "vault", "bank")?;
         let (thief, thief_address) = attach(member, "thief", "bank")?;
         let (cart, cart_address) = attach(member, "cart", "shop")?;
         wait_answers(admin, "cart.shop.weave.local", &[&cart_address.to_string()])?;
         wait_answers(admin, "thief.bank.weave.local", &[])?;
+        // A host chooses its own name, so that gives it no right. The admin has had it since before that of `cart`.
+        for name in ["h2", "h2.weave.local"] {
+            let found = admin.weave(&["dns-lookup", name])?;
+            ensure!(found.stdout.trim().is_empty(), "{found}");
+        }
+        member.weave(&["hide"])?.ok()?;
         wait_output(member, "weave-ctl doctor", &["weave scope h2 --add bank"])?;
 
         // The admin's own lookups, as for an export, take no short name from the member.

@@ -71,6 +71,16 @@ pub static POLICY_EVENTS: RingBuf<Denial, { DENIAL_RING_SIZE as usize }> = RingB
 #[btf_map]
 pub static POLICY_JOBS: PerCpuArray<Scratch, 2> = PerCpuArray::new();
 
+/// Number of groups of ports that each have their own limit of samples.
+pub const SAMPLE_GROUPS: usize = 64;
+
+/// Number of denials that have been reported in one second.
+#[repr(C)]
+pub struct Samples {
+    pub second: u32,
+    pub count: u32,
+}
+
 /// Working memory for the verdict on one packet.
 #[repr(C)]
 pub struct Scratch {
@@ -90,9 +100,8 @@ pub struct Scratch {
     /// Other end of the packet's flow.
     pub remote: AddressIdentity,
     pub verdict: Verdict,
-    /// Second in which this CPU has reported `samples` denials.
-    pub sampled_s: u32,
-    pub samples: u32,
+    /// Denials that this CPU has reported lately, by the low bits of the port's interface index.
+    pub samples: [Samples; SAMPLE_GROUPS],
     /// Only the rules are consulted, and nothing is counted or remembered.
     pub is_dry_run: bool,
     /// The packet needs no ingress rule (control.md 6.7).

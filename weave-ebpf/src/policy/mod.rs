@@ -219,6 +219,9 @@ unsafe extern "C" fn policy_verdict(skb: *mut __sk_buff, settings: u64, port: u3
 fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
     scratch.verdict = Verdict::OPEN;
     scratch.to_mac = parse::frame(ctx, &mut scratch.packet);
+    if scratch.packet.kind == Kind::Membership {
+        return judge_membership(scratch);
+    }
     if scratch.packet.kind == Kind::Exempt || !only_remembers && cache::allows(scratch) {
         return;
     }
@@ -240,6 +243,25 @@ fn set_verdict(ctx: &TcContext, scratch: &mut Scratch, only_remembers: bool) {
         }
     } else if !scratch.is_dry_run && !is_reported {
         report::denial(scratch);
+    }
+}
+
+/// Denies a [`Kind::Membership`] message from a port that is, or may be, a sandbox's. The kernel of every container sends such
+/// messages, so the denial is only counted.
+#[inline(always)]
+fn judge_membership(scratch: &mut Scratch) {
+    let key = PortKey {
+        bank: scratch.bank(),
+        ifindex: scratch.packet.flow.ifindex,
+    };
+    let may_be_sandbox = match POLICY_PORTS.get_ptr(key) {
+        // SAFETY: the daemon does not change the bank in use.
+        Some(port) => unsafe { (*port).is_sandbox != 0 },
+        None => scratch.settings.flags & Settings::CLOSE_UNKNOWN != 0,
+    };
+    if may_be_sandbox && scratch.packet.direction == Direction::Egress {
+        scratch.verdict = Verdict::CLOSED;
+        report::count(Verdict::CLOSED.rule);
     }
 }
 

@@ -25,8 +25,10 @@ const IGMP: u8 = IpProto::Igmp as u8;
 pub enum Kind {
     /// Not IP, truncated, or behind VLAN tags or too many extension headers.
     Unreadable,
-    /// ARP, neighbour discovery and multicast membership, without which nothing works.
+    /// ARP and neighbour discovery, without which nothing works.
     Exempt,
+    /// IGMP, MLD or router solicitation. These need no rule either, but can carry any data to a whole network.
+    Membership,
     /// Never a reply: TCP SYN, ICMP echo request, and all ICMP messages that have no other kind.
     Request,
     /// Never a request: ICMP echo reply.
@@ -249,7 +251,7 @@ fn transport(ctx: &TcContext, packet: &mut Packet) -> Kind {
     let loaded = match packet.flow.protocol as u8 {
         _ if has_flags => packet.load(ctx, TCP_FLAGS_LEN),
         TCP | UDP | SCTP | ICMP | ICMPV6 => packet.load(ctx, QUOTED_LEN),
-        IGMP if is_multicast(packet) => return Kind::Exempt,
+        IGMP if is_multicast(packet) => return Kind::Membership,
         _ => return Kind::Data,
     };
     if !loaded {
@@ -304,7 +306,7 @@ fn icmp(packet: &mut Packet) -> Kind {
         // Neighbour solicitation and advertisement.
         (true, 135 | 136) if packet.end <= packet.at + MAX_DISCOVERY && !leaves_site(packet) => Kind::Exempt,
         // Multicast listener discovery, and router solicitation.
-        (true, 130..=133 | 143) if is_multicast(packet) => Kind::Exempt,
+        (true, 130..=133 | 143) if is_multicast(packet) => Kind::Membership,
         _ => Kind::Request,
     }
 }

@@ -3,10 +3,10 @@
 use aya_ebpf::bindings::BPF_NOEXIST;
 use weave_common::policy::{TCP, UDP, Verdict, protocol_port};
 
-use super::maps::{POLICY_BLOCKED, POLICY_DENIED, POLICY_EVENTS, Scratch, now_s};
+use super::maps::{POLICY_BLOCKED, POLICY_DENIED, POLICY_EVENTS, SAMPLE_GROUPS, Scratch, now_s};
 use super::parse::Kind;
 
-/// Maximum number of samples per second and CPU.
+/// Maximum number of samples per second, CPU and group of ports.
 const MAX_SAMPLES: u32 = 20;
 
 /// Counts a packet that a rule denies. Rules without a counter of their own share number 0.
@@ -43,12 +43,13 @@ pub fn denial(scratch: &mut Scratch) {
         );
     }
     let now = now_s();
-    if scratch.sampled_s != now {
-        scratch.sampled_s = now;
-        scratch.samples = 0;
+    let samples = &mut scratch.samples[packet.flow.ifindex as usize % SAMPLE_GROUPS];
+    if samples.second != now {
+        samples.second = now;
+        samples.count = 0;
     }
-    if scratch.samples < MAX_SAMPLES {
-        scratch.samples += 1;
+    if samples.count < MAX_SAMPLES {
+        samples.count += 1;
         scratch.denial.flow = packet.flow;
         scratch.denial.verdict = scratch.verdict;
         scratch.denial.direction = packet.direction as u64;

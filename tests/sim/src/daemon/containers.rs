@@ -57,6 +57,7 @@ impl Containers {
 fn port((ifindex, addr): (u32, Address)) -> PortInfo {
     let [a, b, c, d] = addr.to_be_bytes();
     PortInfo {
+        was_restricted: false,
         ifindex,
         name: format!("vethwe{ifindex}"),
         netns_id: Some(ifindex.cast_signed()),

@@ -44,6 +44,7 @@
 //! after a crash, and drops its messages of that turn. Until the disk works again, the allocator still learns from
 //! other peers, forwards gossip and answers queries, but allocates nothing; requests that need the disk fail with the
 //! reason. The daemon can also start in this state. It retries the disk every 2 s and with each such request.
+#![forbid(unsafe_code)]
 
 pub mod adopt;
 pub mod allocator;

@@ -19,6 +19,7 @@
 //! one first. When it is dialled, the first encrypted message of the other peer shows which password that peer uses.
 //! Existing connections keep their keys. Over them, both peers prove which password they have with an HMAC-SHA256
 //! over the connection's key and the direction (TCP tag 18, not sent to Weave Net peers).
+#![forbid(unsafe_code)]
 
 #[doc(hidden)]
 pub mod fuzzing;

@@ -77,6 +77,7 @@
 //! - Control characters are removed from texts when they are decoded (`sanitize.rs`).
 //!
 //! The report (`Gossip`) and the metrics (`weave_gossip_*`) count messages and bytes for each channel and kind.
+#![forbid(unsafe_code)]
 
 pub mod address_book;
 pub mod candidates;

@@ -16,7 +16,9 @@ pub fn printable(bytes: &[u8]) -> Cow<'_, str> {
     text.replace(is_hidden, "\u{fffd}").into()
 }
 
-fn is_hidden(c: char) -> bool {
+/// Returns whether a terminal would interpret or hide a character.
+#[must_use]
+pub fn is_hidden(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}')
         || matches!(c, '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')

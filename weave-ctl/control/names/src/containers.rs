@@ -158,15 +158,6 @@ impl Containers {
         }
     }
 
-    /// Returns an address by which network policy knows an asker: its source address, or its first one on a weave network.
-    #[must_use]
-    pub fn address_of(&self, asker: Asker) -> Option<IpAddr> {
-        match asker {
-            Asker::Address(address) => Some(address),
-            _ => self.weave_address_of(asker),
-        }
-    }
-
     /// Returns the first weave address of the container that asks, whichever address it asks from.
     #[must_use]
     pub fn weave_address_of(&self, asker: Asker) -> Option<IpAddr> {

@@ -1,4 +1,5 @@
 //! Names of containers: their table, its gossip, and the zone that WeaveDNS serves (control.md 2).
+#![forbid(unsafe_code)]
 
 pub mod authority;
 pub mod containers;

@@ -10,6 +10,7 @@
 //!     // wait for an input, or until node.next_deadline()
 //! }
 //! ```
+#![forbid(unsafe_code)]
 
 mod addresses;
 mod allowed;

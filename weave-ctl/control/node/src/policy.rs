@@ -156,8 +156,6 @@ pub(crate) struct Policy {
     others: OtherInterfaces,
     /// Existing and ended ports, by interface index.
     recent: BTreeMap<u32, LocalPort>,
-    /// See [`World::may_have_sandboxes`].
-    may_have_sandboxes: bool,
     /// Additional source addresses of containers, with the revision for which they were found; `None` at the start.
     sources: Option<(u64, FreeSources)>,
     /// Policy directory; `None` until it has been read.
@@ -224,7 +222,6 @@ impl Policy {
             exemptions: BTreeMap::new(),
             others: OtherInterfaces::default(),
             recent: BTreeMap::new(),
-            may_have_sandboxes: config.inherited == Some(InheritedRules::Labels),
             sources: None,
             directory: None,
             revision: 1,
@@ -444,9 +441,6 @@ impl Policy {
         self.publish_forwarding(context);
         self.collect_changes(context.time);
         self.collect_confirmations();
-        if self.may_have_sandboxes && self.ports.is_scanned() {
-            self.may_have_sandboxes = self.ports.iter().any(|(_, port)| port.endpoint.is_none());
-        }
         if self.last.revision != self.revision {
             self.remember_new_holders(context);
         }
@@ -720,12 +714,16 @@ impl Policy {
         }
         self.add_secondary_ports(&mut world);
         members::add_published_ports(context, records, &mut world);
-        // The last sandbox must not escape by deleting the interface that has its labels.
-        let has_orphan = world
-            .ports
-            .values()
-            .any(|port| port.secondary.is_some() && port.workload.is_none());
-        world.may_have_sandboxes = self.may_have_sandboxes || has_orphan && self.last.world.closes_unknown();
+        // A container must not escape its rules by losing its labels, or the interface that has them.
+        let primary = self.ports.iter().map(|(_, port)| &port.info);
+        let mut all = primary.chain(self.others.ports.values().map(|(info, _)| info));
+        let is_unknown = |ifindex| {
+            world
+                .ports
+                .get(ifindex)
+                .is_some_and(|port| port.workload.is_none())
+        };
+        world.has_lost_labels = all.any(|info| info.was_restricted && is_unknown(&info.ifindex));
         world.finish()
     }
 

@@ -32,6 +32,7 @@
 //!
 //! **Partial mesh.** In a large cluster only neighbours have lasting paths, and floods follow the mesh's trees. The next hop of any
 //! other peer is sleeve, which holds the first frames until the pair has a path. The pair gives that up when it is idle.
+#![forbid(unsafe_code)]
 
 mod adjacency;
 mod clock;

@@ -132,6 +132,7 @@ impl Compiler {
                 netns_id: port.netns_id.unwrap_or(-1),
                 grace_until_s: 0,
                 is_secondary: port.secondary.is_some().into(),
+                is_sandbox: workload.egress.is_some().into(),
             };
             tables.ports.insert(*ifindex, rules);
         }

@@ -172,8 +172,26 @@ impl NameRules {
     }
 }
 
-/// Containers of this host with egress rules, by each of their addresses; `None` while a container's labels are unknown.
-pub type RestrictedClients = BTreeMap<IpAddr, Option<Arc<NameRules>>>;
+/// Limits on the DNS queries of a container.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Restriction {
+    /// The container has no egress rule.
+    None,
+    /// Its labels are unknown, and the host has rules that may apply to it.
+    Unknown,
+    Rules(Arc<NameRules>),
+}
+
+/// Interface of a container, as a client of WeaveDNS.
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// Interface index of its port, which tells it from other holders of its address.
+    pub port: u32,
+    pub restriction: Restriction,
+}
+
+/// Interfaces of this host's attached containers, by each of their addresses.
+pub type Clients = BTreeMap<IpAddr, Client>;
 
 impl World {
     /// Returns the names in the egress rules of a container; `None` if it has no egress rule.
@@ -208,17 +226,22 @@ impl World {
         !self.has_same_documents(earlier) || !self.sandboxes.keys().eq(earlier.sandboxes.keys())
     }
 
-    /// Returns the clients whose queries WeaveDNS has to treat according to their rules.
+    /// Returns the clients of WeaveDNS with their rules.
     #[must_use]
-    pub fn restricted_clients(&self) -> RestrictedClients {
-        let mut clients = RestrictedClients::new();
-        for port in self.ports.values() {
-            let rules = match port.workload.as_deref().map(|workload| self.name_rules(workload)) {
-                Some(Some(rules)) => Some(Arc::new(rules)),
-                None if self.closes_unknown() => None,
-                Some(None) | None => continue,
+    pub fn clients(&self) -> Clients {
+        let mut clients = Clients::new();
+        let closes_unknown = self.closes_unknown();
+        for (ifindex, port) in &self.ports {
+            let restriction = match port.workload.as_deref().map(|workload| self.name_rules(workload)) {
+                Some(Some(rules)) => Restriction::Rules(Arc::new(rules)),
+                None if closes_unknown => Restriction::Unknown,
+                Some(None) | None => Restriction::None,
             };
-            clients.extend(port.addresses.iter().map(|address| (*address, rules.clone())));
+            let client = Client {
+                port: *ifindex,
+                restriction,
+            };
+            clients.extend(port.addresses.iter().map(|address| (*address, client.clone())));
         }
         clients
     }

@@ -39,6 +39,7 @@
 //! **New containers.** The sequence that attaches a container calls `admit` before the port comes up. It returns when
 //! this host enforces the container's rules, and the hosts whose rules can select it have confirmed its labels. Labels are
 //! gossiped even without policies, so that the first policy finds them complete.
+#![forbid(unsafe_code)]
 
 mod authority;
 #[cfg(test)]

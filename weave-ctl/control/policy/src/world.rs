@@ -47,8 +47,8 @@ pub struct World {
     pub exempt: BTreeMap<IpAddr, Exemption>,
     /// Range of the IPv6 addresses that IPv4 addresses imply.
     pub ipv6: Option<Ipv6Range>,
-    /// Whether a container with unknown labels may be a sandbox that an earlier daemon has confined.
-    pub may_have_sandboxes: bool,
+    /// Whether a port to which rules have applied has unknown labels now.
+    pub has_lost_labels: bool,
     /// Generated documents, by the value of [`sandbox::LABEL`].
     pub(crate) sandboxes: BTreeMap<String, Arc<Document>>,
     /// Names that have led to an address, by the container's own address and that one. Only commands have them.
@@ -358,7 +358,7 @@ impl World {
     #[must_use]
     pub fn closes_unknown(&self) -> bool {
         let mut local = self.ports.values().flat_map(|port| &port.workload);
-        self.may_have_sandboxes
+        self.has_lost_labels
             || self.enforced_on(None).is_some()
             || local.any(|workload| workload.egress.is_some())
     }

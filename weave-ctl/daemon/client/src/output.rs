@@ -3,6 +3,11 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use weave_mesh::sanitize::is_hidden;
+
+/// Escape sequences for red, yellow and the default colour, the only ones that commands use.
+const COLOURS: &[&str] = &["\x1b[31m", "\x1b[33m", "\x1b[0m"];
+
 static IS_READ_BY_PERSON: AtomicBool = AtomicBool::new(false);
 static IS_OWN_COMMAND: AtomicBool = AtomicBool::new(false);
 
@@ -36,9 +41,31 @@ pub fn shared_wording<T>(of_weave_net: T, ours: T) -> T {
     }
 }
 
+/// Returns text in which nothing can move the cursor, reorder a line or hide a part of it. Containers, projects and peers choose
+/// some of what is printed. The notation is that of JSON, whose meaning it therefore keeps. Only `colours` pass.
+fn escaped(text: &str, colours: &[&str]) -> String {
+    let mut safe = String::with_capacity(text.len());
+    for (at, c) in text.char_indices() {
+        let is_colour = || colours.iter().any(|code| text[at..].starts_with(code));
+        if !is_hidden(c) || matches!(c, '\n' | '\t') || is_colour() {
+            safe.push(c);
+            continue;
+        }
+        for unit in c.encode_utf16(&mut [0; 2]) {
+            safe += &format!("\\u{unit:04x}");
+        }
+    }
+    safe
+}
+
+/// Clears the terminal with the next output.
+pub fn clear_screen() {
+    let _ = io::stdout().write_all(b"\x1b[H\x1b[J");
+}
+
 /// Prints a line on standard error.
 pub fn note(line: &str) {
-    let _ = writeln!(io::stderr(), "{line}");
+    let _ = writeln!(io::stderr(), "{}", escaped(line, &[]));
 }
 
 /// Prints a line on standard error, but only for a person at a terminal.
@@ -59,6 +86,27 @@ pub fn out(text: &str) {
 /// If the pipe is closed.
 pub fn try_out(text: &str) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
-    stdout.write_all(text.as_bytes())?;
+    let colours = if stdout.is_terminal() { COLOURS } else { &[] };
+    stdout.write_all(escaped(text, colours).as_bytes())?;
     stdout.flush()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lines_and_our_colours_reach_a_terminal() {
+        let ours = "Größe\t\x1b[31mred\x1b[0m\n";
+        assert_eq!(escaped(ours, COLOURS), ours);
+        let hostile = "\x1b]0;title\x07\r\u{9b}2J\u{202e}\u{e0041}";
+        assert_eq!(
+            escaped(hostile, COLOURS),
+            r"\u001b]0;title\u0007\u000d\u009b2J\u202e\udb40\udc41"
+        );
+        let json = escaped(&serde_json::to_string(hostile).unwrap(), &[]);
+        assert!(json.is_ascii());
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), hostile);
+    }
 }

@@ -5,10 +5,12 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::AsRawFd;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrIn, recvmmsg, sendmmsg,
 };
+use nix::sys::time::TimeSpec;
 
 /// Maximum number of datagrams per call.
 pub(crate) const MAX_BATCH: usize = 32;
@@ -27,8 +29,16 @@ pub(crate) struct Endpoints {
 /// Buffers for received datagrams.
 pub(crate) struct Batch {
     queries: Box<[[u8; MAX_QUERY]]>,
-    /// Addresses, buffer index and length of each received datagram.
-    received: Vec<(Endpoints, usize, usize)>,
+    received: Vec<Received>,
+}
+
+/// Datagram in a [`Batch`].
+struct Received {
+    endpoints: Endpoints,
+    arrived: Instant,
+    /// Index of its buffer.
+    index: usize,
+    length: usize,
 }
 
 impl Default for Batch {
@@ -46,31 +56,47 @@ impl Batch {
     pub(crate) fn receive(&mut self, socket: &impl AsRawFd) -> io::Result<()> {
         self.received.clear();
         let mut buffers = Vec::from_iter(self.queries.iter_mut().map(|query| [IoSliceMut::new(query)]));
-        let mut headers = MultiHeaders::<SockaddrIn>::preallocate(MAX_BATCH, Some(address_space()));
+        let control_space = nix::cmsg_space!(libc::in_pktinfo, TimeSpec);
+        let mut headers = MultiHeaders::<SockaddrIn>::preallocate(MAX_BATCH, Some(control_space));
         let flags = MsgFlags::MSG_DONTWAIT;
         let datagrams = recvmmsg(socket.as_raw_fd(), &mut headers, &mut buffers, flags, None)?;
+        // In this order, a delay between the two makes datagrams seem older, not newer.
+        let now = Instant::now();
+        let unix_now = UNIX_EPOCH.elapsed().unwrap_or_default();
         for (index, datagram) in datagrams.enumerate() {
-            let mut controls = datagram.cmsgs().into_iter().flatten();
-            let server = controls.find_map(|control| match control {
-                ControlMessageOwned::Ipv4PacketInfo(info) => {
-                    Some(info.ipi_spec_dst.s_addr.to_ne_bytes().into())
+            let mut server = None;
+            let mut age = Duration::ZERO;
+            for control in datagram.cmsgs().into_iter().flatten() {
+                match control {
+                    ControlMessageOwned::Ipv4PacketInfo(info) => {
+                        server = Some(info.ipi_spec_dst.s_addr.to_ne_bytes().into());
+                    }
+                    ControlMessageOwned::ScmTimestampns(time) => age = unix_now.saturating_sub(time.into()),
+                    _ => {}
                 }
-                _ => None,
-            });
+            }
             let is_complete = !datagram.flags.contains(MsgFlags::MSG_TRUNC);
-            if is_complete && let Some(client) = datagram.address.map(SocketAddrV4::from) {
-                self.received
-                    .push((Endpoints { client, server }, index, datagram.bytes));
+            if is_complete
+                && let Some(client) = datagram.address.map(SocketAddrV4::from)
+                && let Some(arrived) = now.checked_sub(age)
+            {
+                self.received.push(Received {
+                    endpoints: Endpoints { client, server },
+                    arrived,
+                    index,
+                    length: datagram.bytes,
+                });
             }
         }
         Ok(())
     }
 
-    /// Returns the datagrams received by the last call of [`Batch::receive`].
-    pub(crate) fn queries(&self) -> impl Iterator<Item = (Endpoints, &[u8])> {
-        self.received.iter().filter_map(|(endpoints, index, length)| {
-            let query = self.queries.get(*index)?;
-            Some((*endpoints, query.get(..*length)?))
+    /// Returns the datagrams received by the last call of [`Batch::receive`], each with the time of its arrival. On a socket
+    /// without `SO_TIMESTAMPNS`, that is the time of the call.
+    pub(crate) fn queries(&self) -> impl Iterator<Item = (Endpoints, Instant, &[u8])> {
+        self.received.iter().filter_map(|one| {
+            let query = self.queries.get(one.index)?.get(..one.length)?;
+            Some((one.endpoints, one.arrived, query))
         })
     }
 }

@@ -59,6 +59,11 @@ pub(crate) struct Cache {
 impl Cache {
     /// Stores a response if it may be cached.
     pub(crate) fn put(&mut self, key: Key, answer: &Arc<[u8]>, now: u64) {
+        /// Keys can outlive their entries, and so are not covered by [`MAX_BYTES`].
+        const MAX_KEY: usize = 512;
+        if key.len() > MAX_KEY {
+            return;
+        }
         let Some(ttl @ 1..) = lifetime(answer) else { return };
         self.remove(&key);
         self.number += 1;

@@ -4,16 +4,15 @@
 //! that it lists, and nothing but the question goes to an upstream server.
 
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
-use std::time::Duration;
+use std::sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
-use weave_names::containers::Asker;
-use weave_names::zone::Zone;
-use weave_policy::domains::{NameRules, Resolution, RestrictedClients};
+use weave_policy::domains::{Clients, NameRules, Resolution};
 use weave_types::hostname::strip_domain;
 
 use crate::answer::{Verdict, put_error, put_servfail};
+use crate::clients::{Restricted, Table};
 use crate::dry_run::DryRuns;
 use crate::lookups::{Fate, Lookups};
 use crate::wire::{self, Query, Response, rcode};
@@ -45,22 +44,6 @@ impl Opening {
     }
 }
 
-/// Egress rules of a client.
-pub(crate) enum Restriction {
-    None,
-    /// The client, or its rules, are not known yet.
-    Unknown,
-    Rules(Restricted),
-}
-
-/// Client with egress rules.
-pub(crate) struct Restricted {
-    address: IpAddr,
-    pub(crate) rules: Arc<NameRules>,
-    /// Listed name for the same containers as the unlisted name of the query.
-    pub(crate) synonym: Option<String>,
-}
-
 impl Restricted {
     /// Returns whether a query that has passed [`Egress::screen`] may go to an upstream server.
     pub(crate) fn may_forward(&self, message: &[u8]) -> bool {
@@ -76,53 +59,30 @@ impl Restricted {
 pub(crate) struct Egress {
     /// Local domain in lower case, without a final dot.
     pub(crate) domain: String,
-    /// `None` until the rules that an earlier daemon has left are known.
-    clients: RwLock<Option<RestrictedClients>>,
+    clients: RwLock<Table>,
     pub(crate) opener: OnceLock<mpsc::UnboundedSender<Opening>>,
     pub(crate) lookups: Lookups,
     pub(crate) dry_runs: DryRuns,
 }
 
 impl Egress {
-    pub(crate) fn new(domain: String, clients: Option<RestrictedClients>) -> Self {
+    pub(crate) fn new(domain: String, awaits_policy: bool) -> Self {
         Self {
             domain,
-            clients: RwLock::new(clients),
+            clients: RwLock::new(Table::new(awaits_policy)),
             opener: OnceLock::new(),
             lookups: Lookups::default(),
             dry_runs: DryRuns::default(),
         }
     }
 
-    pub(crate) fn set_clients(&self, clients: RestrictedClients) {
-        *self.clients.write().unwrap_or_else(PoisonError::into_inner) = Some(clients);
+    pub(crate) fn set_clients(&self, clients: Clients) {
+        let mut table = self.clients.write().unwrap_or_else(PoisonError::into_inner);
+        table.set(clients, Instant::now());
     }
 
-    /// Returns the addresses of the clients whose lookups are, or may be, limited like a sandbox's; `None` while they are unknown.
-    pub(crate) fn sandboxes(&self) -> Option<Vec<IpAddr>> {
-        let clients = self.clients.read().unwrap_or_else(PoisonError::into_inner);
-        let all = clients.as_ref()?.iter();
-        let sandboxes = all.filter(|(_, rules)| rules.as_deref().is_none_or(NameRules::limits_lookups));
-        Some(sandboxes.map(|(address, _)| *address).collect())
-    }
-
-    pub(crate) fn restriction(&self, zone: &Zone, asker: Asker) -> Restriction {
-        let clients = self.clients.read().unwrap_or_else(PoisonError::into_inner);
-        if asker == Asker::Host || clients.as_ref().is_some_and(RestrictedClients::is_empty) {
-            return Restriction::None;
-        }
-        let Some((clients, address)) = clients.as_ref().zip(zone.containers.address_of(asker)) else {
-            return Restriction::Unknown;
-        };
-        match clients.get(&address).cloned() {
-            None => Restriction::None,
-            Some(None) => Restriction::Unknown,
-            Some(Some(rules)) => Restriction::Rules(Restricted {
-                address,
-                rules,
-                synonym: None,
-            }),
-        }
+    pub(crate) fn clients(&self) -> RwLockReadGuard<'_, Table> {
+        self.clients.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the names by which a rule may know the name of a query. A short name means the same with the local domain.
@@ -134,7 +94,8 @@ impl Egress {
         }
     }
 
-    /// Returns the query of a sandbox without anything but its question. `search` has the sandbox's search domains.
+    /// Returns the query of a client whose lookups are limited, without anything but its question. `search` has the client's
+    /// search domains.
     ///
     /// # Errors
     /// The response, if the name is not listed. NXDOMAIN lets a resolver go on with its search list.
@@ -239,11 +200,13 @@ impl Egress {
             ttl: Duration::from_secs(answer.ttl.into()),
             done,
         };
-        let is_sent = self
-            .opener
-            .get()
-            .is_some_and(|opener| opener.send(opening).is_ok());
-        if !is_sent || !matches!(tokio::time::timeout(OPEN_TIMEOUT, is_done).await, Ok(Ok(()))) {
+        let opened = async {
+            // With one opening of each container in the queue, containers are served in turn.
+            let _turn = client.turn.lock().await;
+            self.opener.get()?.send(opening).ok()?;
+            is_done.await.ok()
+        };
+        if !matches!(tokio::time::timeout(OPEN_TIMEOUT, opened).await, Ok(Some(()))) {
             put_servfail(request, response);
         }
     }

@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 use tokio::time::{Instant, sleep};
 
 use super::answer::{ResponseBuilder, Verdict, put_error, put_servfail};
-use super::egress::Restriction;
+use super::clients::Admission;
 use super::server::Shared;
 use super::tcp::resolve_upstream;
 use crate::wire::{Transport, rcode};
@@ -30,6 +30,8 @@ pub(crate) struct Request {
     /// Address of this server that the client has used.
     pub(crate) to: Option<Ipv4Addr>,
     pub(crate) transport: Transport,
+    /// Time before which the query had not arrived.
+    pub(crate) arrived: std::time::Instant,
 }
 
 /// Returns the response to a query as soon as it is known; nothing if there is to be none.
@@ -43,22 +45,23 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
                 .networks()
                 .client(request.transport, request.from, request.to),
         );
-        let restriction = shared.egress.restriction(&shared.zone.read(), client.asker);
-        let mut restricted = match restriction {
-            Restriction::None => None,
-            Restriction::Rules(restricted) => Some(restricted),
-            Restriction::Unknown => {
+        let admission = shared.admit(&shared.zone.read(), client.asker, request.arrived);
+        let mut restricted = match admission {
+            Admission::Unrestricted => None,
+            Admission::Restricted(restricted) => Some(restricted),
+            Admission::Ended => return Vec::new(),
+            Admission::Unknown => {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
         };
         let outside = &*shared.outside;
-        if let Some(sandbox) = restricted.as_mut().filter(|client| client.rules.is_sandbox()) {
+        if let Some(limited) = restricted.as_mut().filter(|client| client.rules.limits_lookups()) {
             let search = outside.search_list(&shared.zone.read(), client.asker);
             let find_synonym = |rules: &_, name: &str| shared.listed_synonym(client.asker, rules, name);
             match shared
                 .egress
-                .screen(sandbox, &search.domains, &request.message, find_synonym)
+                .screen(limited, &search.domains, &request.message, find_synonym)
             {
                 Ok(question) => request.message = question,
                 Err(response) => {

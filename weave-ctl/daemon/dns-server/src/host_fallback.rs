@@ -137,7 +137,7 @@ impl Forwarder {
                 .async_io(Interest::READABLE, || received.receive(&*socket))
                 .await?;
             while jobs.try_join_next().is_some() {}
-            for (endpoints, query) in received.queries() {
+            for (endpoints, _, query) in received.queries() {
                 let Some(slot) = self.admit(*endpoints.client.ip(), Transport::Udp) else {
                     continue;
                 };

@@ -28,6 +28,7 @@
 //!   Identical queries share one answer. Each query is forwarded unchanged with a new ID, from a port that is used
 //!   for at most a second. The answer must match server, ID and question. Answers are cached for their TTL (4 MB in
 //!   total). The cache key is the whole query without ID and letter case, so that options and sizes always match.
+#![forbid(unsafe_code)]
 
 pub mod answer;
 #[cfg(test)]
@@ -35,6 +36,7 @@ mod answer_tests;
 mod batch;
 mod cache;
 pub mod client;
+mod clients;
 pub(crate) mod counters;
 pub mod dry_run;
 pub mod egress;

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener as StdListener, UdpSocket};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -15,8 +15,9 @@ use weave_sockets::{Claim, DnsPart, Key};
 use weave_types::sockopt;
 
 use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict};
+use super::clients::{Admission, Restricted, Sender};
 use super::counters::{Counters, Counts};
-use super::egress::{Egress, Opening, Restricted, Restriction};
+use super::egress::{Egress, Opening};
 use super::held::MAX_HELD;
 use super::host_fallback::Settings;
 use super::lookups::Lookups;
@@ -28,7 +29,7 @@ use super::{other_servers, tcp, udp};
 use crate::wire::Transport;
 use weave_names::containers::Asker;
 use weave_names::zone::{SharedZone, Zone};
-use weave_policy::domains::RestrictedClients;
+use weave_policy::domains::Clients;
 
 /// Port of DNS.
 pub const PORT: u16 = 53;
@@ -88,7 +89,7 @@ pub struct Config {
     pub resolv_conf: Option<PathBuf>,
     /// Port of the upstream servers.
     pub upstream_port: u16,
-    /// Whether the queries of containers wait for [`Handle::set_restricted`], because an earlier daemon has left rules.
+    /// Whether the queries of containers wait for [`Handle::set_clients`], because an earlier daemon has left rules.
     pub awaits_policy: bool,
 }
 
@@ -129,6 +130,7 @@ pub(crate) struct Shared {
     pub(super) zone: SharedZone,
     upstream: Arc<Upstream>,
     inside: Option<Inside>,
+    started: Instant,
     pub(super) outside: Arc<OutsideNames>,
     pub(super) egress: Arc<Egress>,
     /// Servers that the user has chosen for the sandbox in which this server runs.
@@ -241,6 +243,18 @@ impl Shared {
         self.chosen.get_or_init(|| Arc::new(of_host.with_servers(chosen)))
     }
 
+    /// Decides about a query that had not arrived before a time.
+    pub(super) fn admit(&self, zone: &Zone, asker: Asker, arrived: Instant) -> Admission {
+        let sender = match asker {
+            Asker::Host => return Admission::Unrestricted,
+            Asker::Address(address) => Sender::At(address, arrived),
+            Asker::Container(_) | Asker::Unknown => {
+                Sender::Inside(zone.containers.weave_address_of(asker), self.started)
+            }
+        };
+        self.egress.clients().admit(sender)
+    }
+
     /// As [`ResponseBuilder::answer`], but holds the queries of clients with egress rules.
     pub(super) fn answer(
         &self,
@@ -248,12 +262,14 @@ impl Shared {
         request: &[u8],
         zone: &Zone,
         client: Client,
+        arrived: Instant,
         out: &mut Vec<u8>,
     ) -> Verdict {
         out.clear();
-        match self.egress.restriction(zone, client.asker) {
-            Restriction::None => builder.answer(request, zone, &self.outside, client, out),
-            Restriction::Unknown | Restriction::Rules(_) => Verdict::Hold,
+        match self.admit(zone, client.asker, arrived) {
+            Admission::Unrestricted => builder.answer(request, zone, &self.outside, client, out),
+            Admission::Unknown | Admission::Restricted(_) => Verdict::Hold,
+            Admission::Ended => Verdict::Ignore,
         }
     }
 
@@ -352,11 +368,14 @@ impl Handle {
             .any(|address| *address.ip() == ip && self.0.listen.redirects_to(address))
     }
 
-    /// Sets the clients that have egress rules.
-    pub fn set_restricted(&self, clients: RestrictedClients) {
-        let before = self.0.egress.sandboxes();
+    /// Sets the attached containers with their egress rules. Must precede the opening of a new port, and follow the removal of an
+    /// old one.
+    pub fn set_clients(&self, clients: Clients) {
+        let before = self.0.egress.clients().sandboxes();
         self.0.egress.set_clients(clients);
-        if self.0.egress.sandboxes() != before {
+        self.0.record_arrival_times(&lock(&self.0.listeners));
+        let after = self.0.egress.clients().sandboxes();
+        if after != before {
             self.notify_observer();
         }
     }
@@ -493,7 +512,8 @@ impl Handle {
         let addresses = self.addresses();
         // The lock keeps older settings from being saved after newer ones.
         let listeners = lock(&self.0.listeners);
-        let (Some(sandboxes), false) = (self.0.egress.sandboxes(), listeners.closed) else {
+        let sandboxes = self.0.egress.clients().sandboxes();
+        let (Some(sandboxes), false) = (sandboxes, listeners.closed) else {
             return;
         };
         let networks = self.0.networks().clone();
@@ -512,11 +532,24 @@ impl Handle {
 }
 
 impl Shared {
+    /// Has the kernel record when each datagram arrives, if that matters. It then does so for all packets of the host.
+    fn record_arrival_times(&self, listeners: &Listeners) {
+        if !self.egress.clients().needs_arrival_times() {
+            return;
+        }
+        for thread in listeners.all.values().filter_map(|one| one.thread.as_ref()) {
+            // Every open socket accepts this option.
+            let _ = sockopt::set(&*thread.socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 1);
+        }
+    }
+
     /// Adds the listener of a server that has only one address.
     fn add_single(&self, listener: Listener) {
         let address = *listener.address.ip();
         self.upstream.set_own_addresses(vec![IpAddr::V4(address)]);
-        lock(&self.listeners).all.insert(address, listener);
+        let mut listeners = lock(&self.listeners);
+        listeners.all.insert(address, listener);
+        self.record_arrival_times(&listeners);
     }
 
     /// Removes and returns the listeners on addresses that are no longer wanted.
@@ -556,6 +589,7 @@ impl Shared {
                 Err(_) => {}
             }
         }
+        self.record_arrival_times(&listeners);
         let addresses = listeners.all.values().map(|listener| listener.address);
         self.listen.exclude_from(&self.upstream, addresses);
     }
@@ -620,6 +654,7 @@ struct Listener {
 }
 
 struct Thread {
+    socket: Arc<UdpSocket>,
     /// Closing this pipe stops the thread.
     stop: io::PipeWriter,
     handle: std::thread::JoinHandle<()>,
@@ -656,7 +691,11 @@ impl Listener {
                 tokio::spawn(udp::forward(shared.clone(), udp.clone(), waiting)),
                 tokio::spawn(tcp::serve(shared.clone(), tcp)),
             ],
-            thread: Some(Thread { stop, handle }),
+            thread: Some(Thread {
+                socket: udp,
+                stop,
+                handle,
+            }),
             _claims: claims,
         })
     }
@@ -717,8 +756,7 @@ impl Server {
         let source = ServerSource::File(config.resolv_conf, config.upstream_port);
         let upstream = Upstream::new(source, config.fallback_timeout);
         let responder = Responder::new(config.local.clone().beside_docker());
-        let clients = (!config.awaits_policy).then(RestrictedClients::new);
-        let egress = Egress::new(crate::wire::text(&config.local.domain), clients);
+        let egress = Egress::new(crate::wire::text(&config.local.domain), config.awaits_policy);
         let common = (Arc::default(), Arc::new(Mutex::new(responder)), Arc::new(egress));
         let server = Self::new((config.local, zone), (upstream, None), common, config.listen);
         if let Listen::At(address) = config.listen {
@@ -743,6 +781,7 @@ impl Server {
             outside: Arc::new(OutsideNames::new(Arc::clone(of_host))),
             upstream,
             inside,
+            started: Instant::now(),
             counters,
             egress,
             chosen: OnceLock::new(),

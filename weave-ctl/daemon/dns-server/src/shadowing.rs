@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use weave_names::containers::Asker;
 use weave_names::resolve::Wanted;
@@ -25,6 +26,8 @@ const LIFETIME: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of results of one server.
 const MAX_NAMES: usize = 16_384;
+/// Maximum number of names that one server checks at the same time. Each query may need one for each search domain.
+const MAX_CHECKS: usize = 32;
 
 /// Result for one outside name.
 struct Known {
@@ -33,18 +36,28 @@ struct Known {
 }
 
 /// Outside names that the clients of one server may have meant.
-#[derive(Default)]
 pub(crate) struct OutsideNames {
     /// Source of this host's search list; `None` if nothing is checked.
     host: Option<Arc<Upstream>>,
     known: Mutex<HashMap<OutsideName, Known>>,
+    checks: Semaphore,
+}
+
+impl Default for OutsideNames {
+    fn default() -> Self {
+        Self {
+            host: None,
+            known: Mutex::default(),
+            checks: Semaphore::new(MAX_CHECKS),
+        }
+    }
 }
 
 impl OutsideNames {
     pub(crate) fn new(host: Arc<Upstream>) -> Self {
         Self {
             host: Some(host),
-            known: Mutex::default(),
+            ..Self::default()
         }
     }
 
@@ -131,6 +144,15 @@ impl OutsideNames {
     }
 
     async fn update(self: Arc<Self>, name: OutsideName, upstream: Arc<Upstream>) {
+        let asked = Instant::now();
+        // This wait is outside the time limit, after which the name counts as missing.
+        let _permit = self.checks.acquire().await;
+        if lock(&self.known)
+            .get(&name)
+            .is_some_and(|known| known.checked > asked)
+        {
+            return;
+        }
         let found = timeout(TIMEOUT, exists(&name, &upstream)).await.ok().flatten();
         let mut known = lock(&self.known);
         let earlier = known.get(&name).map(|known| known.exists);

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::mem::offset_of;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener as StdListener};
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,6 +83,7 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
         IpAddr::V4(local_address) => Some(local_address),
         IpAddr::V6(_) => None,
     };
+    let arrived = established_at(&stream)?;
     shared.wait_until_identified().await;
     let mut builder = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
     let mut waiting = FuturesUnordered::new();
@@ -96,13 +98,21 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
             until = Instant::now() + IDLE_TIMEOUT;
             let mut out = Vec::new();
             let client = shared.identify(shared.networks().client(Transport::Tcp, from, local_address));
-            let verdict = shared.answer(&mut builder, &request, &shared.zone.read(), client, &mut out);
+            let verdict = shared.answer(
+                &mut builder,
+                &request,
+                &shared.zone.read(),
+                client,
+                arrived,
+                &mut out,
+            );
             shared.counters.count(verdict);
             let request = Request {
                 message: request,
                 from,
                 to: local_address,
                 transport: Transport::Tcp,
+                arrived,
             };
             match verdict {
                 Verdict::Forward => {
@@ -136,6 +146,16 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
         };
         timeout(WRITE_TIMEOUT, stream.write_all(&answer)).await??;
     }
+}
+
+/// Returns when a connection was established, which may be long before it was accepted. Nothing must have been sent on it.
+fn established_at(stream: &TcpStream) -> io::Result<std::time::Instant> {
+    /// Longest tick of the kernel's clock, by which the age may be too small.
+    const TICK: Duration = Duration::from_millis(10);
+    let now = std::time::Instant::now();
+    let silence = sockopt::tcp_info(stream, offset_of!(libc::tcp_info, tcpi_last_data_sent))?;
+    let age = Duration::from_millis(silence.into()) + TICK;
+    now.checked_sub(age).ok_or(io::ErrorKind::InvalidData.into())
 }
 
 /// Returns the response of the cache or of an upstream server.

@@ -3,10 +3,11 @@
 
 use std::io::{self, PipeReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd as _, AsRawFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -82,15 +83,11 @@ pub(crate) fn serve(
 
 /// Waits until the socket may be readable. Returns false if the thread has to stop.
 fn wait_for_query(socket: &UdpSocket, stopped: &PipeReader) -> bool {
-    let mut polled = [socket.as_raw_fd(), stopped.as_raw_fd()].map(|fd| libc::pollfd {
-        fd,
-        events: libc::POLLIN,
-        revents: 0,
-    });
-    // SAFETY: the array has the given length, and both descriptors stay open during the call.
-    unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, -1) };
+    let mut polled = [socket.as_fd(), stopped.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+    // After an interruption the caller finds nothing to read, and waits again.
+    let _ = poll(&mut polled, PollTimeout::NONE);
     let [_, stop] = polled;
-    stop.revents == 0
+    stop.any() == Some(false)
 }
 
 /// Answers queries on a socket with little traffic, as a task without a thread of its own. Ends when aborted.
@@ -162,13 +159,13 @@ impl Responder {
         let mut next_buffer = buffers.next();
         let zone = shared.zone.read();
         let clients = shared.networks();
-        for (from, request) in batch.queries() {
+        for (from, arrived, request) in batch.queries() {
             let Some(out) = next_buffer.as_deref_mut() else {
                 break;
             };
             let own = from.server.unwrap_or(address);
             let client = shared.identify(clients.client(Transport::Udp, *from.client.ip(), Some(own)));
-            let verdict = shared.answer(builder, request, &zone, client, out);
+            let verdict = shared.answer(builder, request, &zone, client, arrived, out);
             shared.counters.count(verdict);
             if verdict == Verdict::Refused && !may_refuse(refusals) {
                 out.clear();
@@ -179,6 +176,7 @@ impl Responder {
                     from: *from.client.ip(),
                     to: Some(own),
                     transport: Transport::Udp,
+                    arrived,
                 };
                 match shared.held.acquire(request.from) {
                     // The queue has room for all slots.

@@ -48,7 +48,7 @@ fn owner(inode: u64) -> Option<String> {
     let mut pids = processes.filter_map(|process| process.file_name().to_str()?.parse().ok());
     let pid = pids.find(|pid| has_socket(*pid, inode))?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-    Some(format!("process {pid} ({})", name.trim()))
+    Some(format!("process {pid} ({})", name.trim().escape_debug()))
 }
 
 fn has_socket(pid: i32, inode: u64) -> bool {

@@ -1,5 +1,6 @@
 //! Queue between the daemon's loop, which owns the [`Node`](weave_node::Node), and all other tasks. They can tell the
 //! node of events and send it requests, and have no other access to it.
+#![forbid(unsafe_code)]
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -10,6 +10,7 @@
 //! up and probe their targets. A pure function decides for each address and protocol whether the kernel's NAT or a
 //! relay in the daemon forwards it. After each change the nftables table is replaced, and UDP flows to former targets
 //! are deleted from connection tracking.
+#![forbid(unsafe_code)]
 
 mod installed;
 mod plan;

@@ -1,6 +1,7 @@
 //! TCP control connection: handshake, then length-prefixed messages (wire.md 2.1 to 2.6).
 //!
 //! Error texts equal those of Weave Net, because `weave status connections` shows them.
+#![cfg_attr(not(test), forbid(unsafe_code))]
 
 mod budget;
 mod byte_stream;

@@ -2,7 +2,7 @@
 //! 2.1).
 
 use std::io;
-use std::mem::MaybeUninit;
+use std::mem::offset_of;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
@@ -37,22 +37,9 @@ const BACKLOG: i32 = 1024;
 /// Shortest round trip of the last minutes (`TCP_INFO`); `None` before the first measurement. The kernel's average would mostly
 /// show the other end's delayed acknowledgements.
 pub(crate) fn round_trip(socket: &impl AsRawFd) -> Option<Duration> {
-    let mut info = MaybeUninit::<libc::tcp_info>::zeroed();
-    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: the descriptor is open, and `info` is writable for `length` bytes.
-    let result = unsafe {
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_INFO,
-            info.as_mut_ptr().cast(),
-            &raw mut length,
-        )
-    };
-    // SAFETY: zeroed at first, it holds integers only, so any bytes that were written make a valid value.
-    let info = unsafe { info.assume_init() };
-    (result == 0 && info.tcpi_rtt > 0)
-        .then(|| Duration::from_micros(info.tcpi_min_rtt.clamp(1, info.tcpi_rtt).into()))
+    let average = sockopt::tcp_info(socket, offset_of!(libc::tcp_info, tcpi_rtt)).ok()?;
+    let shortest = sockopt::tcp_info(socket, offset_of!(libc::tcp_info, tcpi_min_rtt)).ok()?;
+    (average > 0).then(|| Duration::from_micros(shortest.clamp(1, average).into()))
 }
 
 /// Text of a timeout in Go.

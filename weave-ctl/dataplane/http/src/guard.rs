@@ -3,7 +3,6 @@
 
 use std::mem::offset_of;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd;
 
 use axum::Router;
 use axum::body::Body;
@@ -70,7 +69,8 @@ impl Guard {
         }
         let ingress = incoming_interface(stream, remote).and_then(|index| if_indextoname(index).ok());
         let ingress = ingress.as_ref().and_then(|name| name.to_str().ok());
-        self.is_container(remote.ip().to_canonical(), ingress)
+        // The interface may have gone, together with its container.
+        ingress.is_none_or(|ingress| self.is_container(remote.ip().to_canonical(), Some(ingress)))
     }
 }
 
@@ -105,16 +105,9 @@ fn incoming_interface(stream: &TcpStream, remote: SocketAddr) -> Option<u32> {
         ),
     };
     weave_types::sockopt::set(stream, level, enable, 1).ok()?;
-    let fd = stream.as_raw_fd();
-    let mut control = [0_u8; 256];
-    let mut length = control.len() as libc::socklen_t;
-    // SAFETY: the descriptor is open; `control` and `length` are writable for the sizes given.
-    let found =
-        unsafe { libc::getsockopt(fd, level, read, control.as_mut_ptr().cast(), &raw mut length) == 0 };
-    if !found {
-        return None;
-    }
-    parse_interface(control.get(..length as usize)?)
+    let mut control = [0; 256];
+    let length = weave_types::sockopt::get(stream, level, read, &mut control).ok()?;
+    parse_interface(control.get(..length)?)
 }
 
 /// Finds the interface index of IP_PKTINFO or IPV6_PKTINFO in a list of control messages (`struct cmsghdr`, aligned

@@ -3,6 +3,7 @@
 //! It asks the kernel who is at the other end of each connection, refuses containers and web pages, and limits the
 //! connections of each caller. Each request that reaches the router has the caller's
 //! [`Access`](weave_api_types::v1::Access) as an extension.
+#![forbid(unsafe_code)]
 
 mod caller;
 mod guard;

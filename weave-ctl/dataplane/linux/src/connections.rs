@@ -52,6 +52,31 @@ pub fn abort(connections: &[Connection]) -> io::Result<()> {
     })
 }
 
+/// Returns the number of TCP and UDP sockets and of tracked flows in the namespace of the calling thread, without listing them.
+/// What the kernel does not count is left out.
+#[must_use]
+pub fn count() -> usize {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let statistics = read("/proc/thread-self/net/sockstat") + &read("/proc/thread-self/net/sockstat6");
+    let mut count = read("/proc/sys/net/netfilter/nf_conntrack_count")
+        .trim()
+        .parse()
+        .unwrap_or(0);
+    // Such a line is "TCP: inuse 4 orphan 0 tw 2 alloc 9 mem 1". The other numbers are those of all namespaces.
+    for line in statistics
+        .lines()
+        .filter(|line| line.starts_with("TCP") || line.starts_with("UDP"))
+    {
+        let words = Vec::from_iter(line.split(' ').skip(1));
+        for pair in words.chunks(2) {
+            if let ["inuse" | "tw", number] = pair {
+                count += number.parse().unwrap_or(0);
+            }
+        }
+    }
+    count
+}
+
 /// Returns the connections in the namespace of the calling thread.
 ///
 /// # Errors

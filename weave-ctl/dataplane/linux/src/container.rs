@@ -1,5 +1,6 @@
 //! Resolves a container argument such as `netns:NAME` or `pid:N` to a network namespace (cli.md 4.8).
 
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use sha2::{Digest, Sha256};
@@ -58,7 +59,10 @@ impl Container {
         if !place.metadata()?.is_file() {
             return Err(ErrorKind::InvalidInput.into());
         }
-        let file = File::open(format!("/proc/self/fd/{}", place.as_raw_fd()))?;
+        // A lease of the container on the file would otherwise block this call.
+        let mut options = File::options();
+        options.read(true).custom_flags(libc::O_NONBLOCK);
+        let file = options.open(format!("/proc/self/fd/{}", place.as_raw_fd()))?;
         let mut content = Vec::new();
         file.take(MAX_BYTES).read_to_end(&mut content)?;
         Ok(content)
@@ -98,6 +102,17 @@ pub fn resolve(text: &str) -> Option<Result<Container, NetError>> {
         return Some(from_netns(text, name));
     }
     text.strip_prefix("pid:").map(from_pid)
+}
+
+/// Returns whether `CAP_NET_RAW` is in the bounding set of a process; `false` if that has ended.
+#[must_use]
+pub fn may_use_raw_sockets(pid: u32) -> bool {
+    /// From capabilities(7).
+    const CAP_NET_RAW: u32 = 13;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let set = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
+    let set = set.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
+    set.is_some_and(|set| set >> CAP_NET_RAW & 1 != 0)
 }
 
 /// Resolves the container `id` of a container engine by the process ID of its main process.
@@ -167,7 +182,7 @@ pub fn anonymous_id(id: NetnsId) -> String {
 }
 
 pub(super) fn path_of_pid(pid: u32) -> String {
-    format!("/proc/{pid}/ns/net")
+    format!("/proc/{}/ns/net", namespaces::live_thread(pid))
 }
 
 #[cfg(test)]

@@ -71,6 +71,14 @@ pub fn text(addresses: &[IpAddr], fqdn: Option<&str>, hostname: &str, hosts: &[S
     text
 }
 
+/// Reads the hosts file of a container, which can write it.
+///
+/// # Errors
+/// If it is not a regular file, or cannot be read at once.
+pub fn read(path: &Path) -> io::Result<String> {
+    container_file::read(path)
+}
+
 /// Returns the first address of a name in the text of a hosts file.
 #[must_use]
 pub fn address_of(text: &str, name: &str) -> Option<IpAddr> {

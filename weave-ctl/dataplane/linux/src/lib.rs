@@ -15,6 +15,7 @@ pub mod connections;
 pub mod container;
 mod container_file;
 pub mod container_guard;
+pub mod descriptors;
 pub mod detach;
 pub mod driver;
 pub(crate) mod error;

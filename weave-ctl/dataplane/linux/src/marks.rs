@@ -15,6 +15,8 @@ pub enum Mark {
     Labelled,
     /// On the host end of another program's interface: it is a [secondary port](crate::secondary).
     Secondary,
+    /// On a port of either kind: enforced rules of network policy apply to its container.
+    Restricted,
 }
 
 impl Mark {
@@ -23,13 +25,14 @@ impl Mark {
         Prop::AltIfName(match self {
             Self::Encrypted => format!("weave-encrypted-{ifindex:x}"),
             Self::Secondary => format!("weave-secondary-{ifindex:x}"),
+            Self::Restricted => format!("weave-restricted-{ifindex:x}"),
             Self::Labelled => format!("weave-labelled-{ifindex:x}"),
         })
     }
 
     /// Returns the marks among the alternative names of a device.
     pub(crate) fn all_in(names: &[Prop], ifindex: u32) -> Vec<Self> {
-        let all = [Self::Encrypted, Self::Labelled, Self::Secondary].into_iter();
+        let all = [Self::Encrypted, Self::Labelled, Self::Secondary, Self::Restricted].into_iter();
         all.filter(|mark| names.contains(&mark.name(ifindex))).collect()
     }
 

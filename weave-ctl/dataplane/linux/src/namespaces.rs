@@ -67,7 +67,7 @@ fn list() -> Vec<Found> {
         found.pids.extend(pid);
         if let (None, Some(pid)) = (&found.runtime_id, pid) {
             // The ID of the container in which weave itself runs is also in the cgroups of nested processes.
-            found.runtime_id = runtime_id(&pid.to_string()).filter(|id| Some(id) != own.as_ref());
+            found.runtime_id = runtime_id(&live_thread(pid)).filter(|id| Some(id) != own.as_ref());
         }
     }
     all.into_values().collect()
@@ -92,6 +92,22 @@ fn pids() -> Vec<u32> {
     pids
 }
 
+/// Returns the directory below `/proc` that describes a process. A process can end its first thread and go on, and the
+/// kernel then shows its namespaces and cgroups only for the other threads.
+pub(super) fn live_thread(pid: u32) -> String {
+    let has_namespace = |thread: &String| fs::read_link(format!("/proc/{thread}/ns/net")).is_ok();
+    let first = pid.to_string();
+    if has_namespace(&first) {
+        return first;
+    }
+    let entries = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut threads = entries.map(|entry| format!("{pid}/task/{}", entry.file_name().display()));
+    threads.find(has_namespace).unwrap_or(first)
+}
+
 fn runtime_id(pid: &str) -> Option<String> {
     id_in_cgroup(&fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?)
 }
@@ -99,7 +115,7 @@ fn runtime_id(pid: &str) -> Option<String> {
 /// Returns whether a process belongs to the container with this full ID. A process ID from another PID namespace or
 /// another host belongs to a different process here.
 pub(super) fn belongs_to(pid: u32, id: &str) -> bool {
-    runtime_id(&pid.to_string()).is_some_and(|found| found == id)
+    runtime_id(&live_thread(pid)).is_some_and(|found| found == id)
 }
 
 /// Returns the last container ID in the first line of `/proc/PID/cgroup` that has one: `/docker/ID`,

@@ -160,7 +160,10 @@ impl Netlink {
     }
 
     /// Returns the ID that this namespace has assigned to `other`; `None` if no device connects the two.
-    pub(crate) async fn nsid_of(&self, other: &Netns) -> Result<Option<i32>, NetError> {
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn nsid_of(&self, other: &Netns) -> Result<Option<i32>, NetError> {
         let fd = u32::try_from(other.as_fd().as_raw_fd()).unwrap_or_default();
         let mut message = NsidMessage::default();
         message.attributes.push(NsidAttribute::Fd(fd));

@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixDatagram;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 
@@ -128,7 +128,7 @@ impl Netns {
     /// # Errors
     /// [`NetError::NoNamespace`] if the process has ended, or the caller may not inspect it.
     pub fn of_pid(pid: u32) -> Result<Self, NetError> {
-        Self::open(&PathBuf::from(format!("/proc/{pid}/ns/net")))
+        Self::open(Path::new(&crate::container::path_of_pid(pid)))
     }
 
     /// Opens a namespace created with `ip netns add NAME`.

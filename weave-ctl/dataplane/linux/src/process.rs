@@ -2,4 +2,5 @@
 
 pub mod exiting;
 pub mod helper;
+pub mod kill;
 pub mod lock;

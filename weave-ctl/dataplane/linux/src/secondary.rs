@@ -100,6 +100,7 @@ pub async fn release(nl: &Netlink, port: &Link) -> Result<(), NetError> {
     if is_secondary(port) && port.identity().is_some() {
         nl.set_alias("remove an alias", port.index, String::new()).await?;
     }
+    Mark::Restricted.set(nl, port, false).await?;
     Mark::Secondary.set(nl, port, false).await
 }
 

@@ -184,22 +184,29 @@ pub(crate) async fn is_local(nl: &Netlink, address: IpAddr) -> bool {
 
 /// Returns whether packets to an address stay on this host: the kernel accepts them as its own, or they leave by one of the
 /// bridges with these names.
-pub async fn stays_on_host(nl: &Netlink, address: IpAddr, bridges: &BTreeSet<&str>) -> bool {
-    let Ok(Some(route)) = look_up(nl, "find a route", Flow::to(address)).await else {
-        return false;
+///
+/// # Errors
+/// If the kernel does not tell.
+pub async fn stays_on_host(
+    nl: &Netlink,
+    address: IpAddr,
+    bridges: &BTreeSet<&str>,
+) -> Result<bool, NetError> {
+    let Some(route) = look_up(nl, "find a route", Flow::to(address)).await? else {
+        return Ok(false);
     };
     if route.header.kind == RouteType::Local {
-        return true;
+        return Ok(true);
     }
     let mut device = None;
     for attribute in route.attributes {
         match attribute {
-            RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => return false,
-            RouteAttribute::Oif(index) => device = nl.link_by_index(index).await.ok().flatten(),
+            RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => return Ok(false),
+            RouteAttribute::Oif(index) => device = nl.link_by_index(index).await?,
             _ => {}
         }
     }
-    device.is_some_and(|device| bridges.contains(device.name.as_str()))
+    Ok(device.is_some_and(|device| bridges.contains(device.name.as_str())))
 }
 
 async fn look_up(nl: &Netlink, action: &str, flow: Flow) -> Result<Option<RouteMessage>, NetError> {

@@ -103,7 +103,7 @@ fn tolerate_unsupported(has_worked: &mut Option<bool>, result: Result<(), NetErr
 }
 
 impl Exposure {
-    /// Restores the saved addresses and their rules. Errors are only logged.
+    /// Restores the saved addresses and their rules. Fails only if the devices cannot be listed; other errors are logged.
     pub(crate) async fn restore(
         nl: &Netlink,
         node: &NodeHandle,
@@ -111,9 +111,8 @@ impl Exposure {
         traffic_rules: &TrafficRules,
         store: &Arc<Store>,
         list: Vec<Exposed>,
-    ) -> Self {
-        // If this fails, the first reconciliation lists them again.
-        let links = nl.links().await.unwrap_or_default();
+    ) -> Result<Self, NetError> {
+        let links = nl.links().await?;
         let exposure = Self {
             nl: nl.clone(),
             node: node.clone(),
@@ -146,7 +145,7 @@ impl Exposure {
                 tracing::warn!(%error, %cidr, "cannot restore an exposed address");
             }
         }
-        exposure
+        Ok(exposure)
     }
 
     /// Returns the entries, of both IP families, whose addresses the bridge should have.

@@ -137,6 +137,9 @@ impl HostHandle {
             .0
             .ask(|answer| Command::Admit(Box::new(port), answer))
             .await?;
+        let hold = hold.map_err(|error| {
+            RequestError::Internal(format!("cannot check the container's source addresses: {error}"))
+        })?;
         self.0.node.started().await?;
         let isolated = self.0.ask(|answer| Command::Isolate(ifindex, answer)).await?;
         isolated.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;

@@ -19,6 +19,8 @@ use crate::ports;
 
 /// Number of groups above which a container gets all.
 const MAX_GROUPS: usize = 256;
+/// Number of times that a container is read within [`REREAD`]. It then gets all groups, so that its changes cause no gossip.
+const MAX_READINGS: u32 = 200;
 /// Interval at which all containers are read, for changes that cause no message.
 const REREAD: Duration = Duration::from_secs(60);
 /// Delay after which a new container is read again, when its runtime has finished; also the delay after an error.
@@ -43,6 +45,8 @@ struct Port {
     mac: Option<Mac>,
     /// Whether `groups` need not be read again.
     is_current: bool,
+    /// Number of readings since all containers were read.
+    readings: u32,
     /// `None` for all groups.
     groups: Option<Groups>,
 }
@@ -84,12 +88,13 @@ async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
                 due = Instant::now() + REREAD;
                 for port in ports.values_mut() {
                     port.is_current = false;
+                    port.readings = 0;
                 }
                 break;
             };
             let has_sent = |mac: Option<Mac>| mac.is_some_and(|mac| senders.contains(&mac));
             for port in ports.values_mut() {
-                port.is_current &= !has_sent(port.mac);
+                port.is_current &= !has_sent(port.mac) || port.readings > MAX_READINGS;
             }
             if has_sent(bridge.mac) || ports.values().any(|port| !port.is_current) {
                 break;
@@ -116,6 +121,7 @@ async fn read<'a>(
     for link in links {
         let known = earlier.remove(&link.index).filter(|port| port.link == link);
         has_changed |= known.is_none();
+        let readings = known.as_ref().map_or(1, |port| port.readings + 1);
         if let Some(port) = known.filter(|port| port.is_current) {
             ports.insert(link.index, port);
             continue;
@@ -127,7 +133,9 @@ async fn read<'a>(
             None
         };
         let mut groups = None;
-        if let (Some(_), Some(_), Some(index)) = (mac, link.peer_nsid, link.peer) {
+        // A sandbox cannot send the messages that would tell of a change.
+        let is_followed = readings <= MAX_READINGS && !host.policy.may_be_sandbox(&link);
+        if is_followed && let (Some(_), Some(_), Some(index)) = (mac, link.peer_nsid, link.peer) {
             let mut container = containers.open(link.peer_nsid).await;
             if container.is_none() && !has_listed {
                 *containers = namespaces::by_nsid(&host.nl).await;
@@ -144,6 +152,7 @@ async fn read<'a>(
             mac,
             groups,
             is_current: true,
+            readings,
         };
         ports.insert(port.link.index, port);
     }

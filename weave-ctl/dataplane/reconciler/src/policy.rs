@@ -5,6 +5,7 @@ mod connections;
 mod denials;
 pub(crate) mod directory;
 mod guards;
+mod marks;
 mod names;
 mod routed;
 
@@ -13,11 +14,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::task::block_in_place;
 use weave_api_types::v1::policy::ConnectionVerdict;
 use weave_common::policy::{AddressIdentity, PortRules, Settings, Verdict};
 use weave_dns_server::server::Handle as Dns;
+use weave_linux::link::Link;
+use weave_linux::marks::Mark;
 use weave_linux::{NetError, Netlink, bridge, expose};
 use weave_node::policy::{Enforcement, InheritedRules, PolicyInput, PolicyOutput, Snapshot};
 use weave_node::{Input, RequestError};
@@ -34,6 +37,8 @@ use crate::handle::Shared;
 use crate::overlays::one_line;
 use denials::RecentDenials;
 use guards::Guards;
+use marks::Marks;
+pub(crate) use marks::close_if_rules_are_lost;
 pub use names::without_this_host;
 use routed::RoutedRules;
 
@@ -82,6 +87,8 @@ pub struct Kernel {
         mpsc::UnboundedSender<PolicyOutput>,
         Mutex<mpsc::UnboundedReceiver<PolicyOutput>>,
     ),
+    /// Asks the task to load the programs.
+    preload: Notify,
     /// Counters as of the latest report.
     usage: watch::Sender<weave_api_types::policy::PolicyUsage>,
 }
@@ -95,10 +102,13 @@ struct State {
     after_nat: bool,
     routed: RoutedRules,
     guards: Guards,
+    marks: Marks,
     /// `None` if WeaveDNS is off.
     dns: Option<Dns>,
-    /// Loaded with the first policy.
+    /// `None` until the first policy.
     enforcer: Option<Enforcer>,
+    /// Programs that were loaded for the first policy in advance.
+    preloaded: Option<Enforcer>,
     compiler: Compiler,
     /// Input and output of the latest compilation that reached the kernel.
     world: Arc<World>,
@@ -113,7 +123,7 @@ struct State {
 /// Enforces the snapshots of the node, and keeps their rules in the kernel. Runs until aborted.
 pub(crate) async fn run(host: Arc<Shared>, dns: Option<Dns>) {
     let kernel = &host.policy;
-    // Each query that waits has at most one opening in the queue, and WeaveDNS limits their number.
+    // WeaveDNS sends one opening of each container at a time.
     let (opener, mut openings) = mpsc::unbounded_channel();
     if let Some(dns) = &dns {
         dns.set_opener(opener);
@@ -146,6 +156,10 @@ pub(crate) async fn run(host: Arc<Shared>, dns: Option<Dns>) {
             Some(opening) = openings.recv(), if kernel.enforced.borrow().is_some() => {
                 let opened = kernel.state.lock().await.open(&host.nl, &opening).await;
                 opening.finish(opened.map_err(|error| one_line(&error)));
+                None
+            }
+            () = kernel.preload.notified() => {
+                kernel.state.lock().await.preload();
                 None
             }
             _ = expiry.tick(), if is_enabled => {
@@ -183,6 +197,7 @@ impl Kernel {
             state: Mutex::new(state),
             enforced: Enforced::default(),
             commands: (sender, Mutex::new(receiver)),
+            preload: Notify::new(),
             usage: watch::Sender::default(),
         }
     }
@@ -194,6 +209,21 @@ impl Kernel {
             .borrow()
             .as_ref()
             .is_none_or(|world| world.has_rules())
+    }
+
+    /// Has the programs loaded now, so that the first container with rules need not wait for the kernel's verifier.
+    pub fn preload(&self) {
+        self.preload.notify_one();
+    }
+
+    /// Returns whether a port is a sandbox's, or may be.
+    pub(crate) fn may_be_sandbox(&self, link: &Link) -> bool {
+        let enforced = self.enforced.borrow();
+        let port = enforced.as_ref().and_then(|world| world.ports.get(&link.index));
+        match port.and_then(|port| port.workload.as_ref()) {
+            Some(workload) => workload.egress.is_some(),
+            None => link.marks.contains(&Mark::Restricted),
+        }
     }
 
     /// Returns the policy in force, for traffic that the daemon relays itself.
@@ -274,6 +304,18 @@ async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
 }
 
 impl State {
+    fn load(&self) -> anyhow::Result<Enforcer> {
+        let host_nat = if self.after_nat { HostNat::On } else { HostNat::Off };
+        block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat))
+    }
+
+    /// Loads the programs, if this host uses BPF. After a failure the first policy tries again, and reports it.
+    fn preload(&mut self) {
+        if self.enforcer.is_none() && self.preloaded.is_none() && pins::dir(&self.bpf_dir).exists() {
+            self.preloaded = self.load().ok();
+        }
+    }
+
     /// Takes a snapshot for the one that an earlier daemon has enforced.
     fn adopt(&mut self, world: Arc<World>) {
         self.restrict_queries(&world);
@@ -289,7 +331,7 @@ impl State {
 
     fn restrict_queries(&self, world: &World) {
         if let Some(dns) = &self.dns {
-            block_in_place(|| dns.set_restricted(world.restricted_clients()));
+            block_in_place(|| dns.set_clients(world.clients()));
         }
     }
 
@@ -352,13 +394,11 @@ impl State {
         // the others from being updated.
         let routed_bridge = (routes || self.after_nat).then_some(bridge.name.as_str());
         let routed = self.routed.apply(nl.ns(), world, routed_bridge).await;
+        let marked = self.marks.update(nl, world).await;
 
-        let mut enforcer = match self.enforcer.take() {
+        let mut enforcer = match self.enforcer.take().or(self.preloaded.take()) {
             Some(enforcer) => enforcer,
-            None => {
-                let host_nat = if self.after_nat { HostNat::On } else { HostNat::Off };
-                block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat))?
-            }
+            None => self.load()?,
         };
         let written = async {
             enforcer.flows.set_host_mac(bridge.mac.unwrap_or_default())?;
@@ -389,6 +429,7 @@ impl State {
         let written = written.await;
         self.enforcer = Some(enforcer);
         routed?;
+        marked?;
         written
     }
 

@@ -9,10 +9,11 @@ use weave_linux::bridge::{self, HOST_END, is_port};
 use weave_linux::bridge_check::{self, NOT_IN_BRIDGE};
 use weave_linux::identity::Identity;
 use weave_linux::link::Link;
+use weave_linux::marks::Mark;
 use weave_linux::{Mac, NetError, expose, ps};
 use weave_node::Input;
 use weave_node::policy::{FreeSources, PolicyInput, PortChange, PortInfo, Sender};
-use weave_overlay::fastdp::datapath::{self, Datapath};
+use weave_overlay::fastdp::datapath::{self, Datapath, DatapathError};
 use weave_overlay::policy::FilteredPort;
 use weave_types::Now;
 use weave_types::address::IpNetwork;
@@ -67,6 +68,7 @@ pub(crate) fn info(link: &Link) -> PortInfo {
         name: link.name.clone(),
         netns_id: link.peer_nsid,
         sender,
+        was_restricted: link.marks.contains(&Mark::Restricted),
     }
 }
 
@@ -174,8 +176,14 @@ impl Ports {
         }
     }
 
-    /// Attaches the BPF program to a port. Without the program, its traffic takes the bridge.
-    fn attach_program(&mut self, config: &Config, datapath: Option<&mut Datapath>, port: &PortInfo) {
+    /// Attaches the BPF program to a port. Without the program, its traffic takes the bridge, and its source addresses are not
+    /// checked. A failure is logged, and the next scan tries again.
+    fn attach_program(
+        &mut self,
+        config: &Config,
+        datapath: Option<&mut Datapath>,
+        port: &PortInfo,
+    ) -> Result<(), DatapathError> {
         let PortInfo { ifindex, name, .. } = port;
         let has_networks = checked(config, port).is_some_and(|sender| sender.sources != Sources::None);
         if has_networks {
@@ -183,21 +191,22 @@ impl Ports {
         } else {
             self.allowing.remove(ifindex)
         };
-        let Some(datapath) = datapath else { return };
+        let Some(datapath) = datapath else { return Ok(()) };
         // A floating address goes on working while the daemon restarts.
         let is_adopted = has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);
         let wanted = source(config, port, self.free.as_ref().unwrap_or(&FreeSources::new()));
-        if !is_adopted && let Err(error) = datapath.set_source(*ifindex, wanted) {
-            tracing::warn!(%error, port = %name, "cannot enable source validation");
-        }
-        // A short-lived container may be gone already.
-        if let Err(error) = datapath.add_port(name, *ifindex)
-            && nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex)
-        {
-            tracing::warn!(
-                %error, port = %name,
-                "cannot attach the fast path to a port; its traffic takes the bridge"
-            );
+        let validated = if is_adopted {
+            Ok(())
+        } else {
+            datapath.set_source(*ifindex, wanted)
+        };
+        match validated.and(datapath.add_port(name, *ifindex)) {
+            // A short-lived container may be gone already.
+            Err(error) if nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex) => {
+                tracing::warn!(%error, port = %name, "cannot check the source addresses of a container");
+                Err(error)
+            }
+            _ => Ok(()),
         }
     }
 
@@ -224,7 +233,7 @@ impl Ports {
     pub(crate) fn set_free_sources(&mut self, config: &Config, overlays: &mut Overlays, free: FreeSources) {
         self.free = Some(free);
         for port in self.allowing.clone().values() {
-            self.attach_program(config, overlays.programs_mut(), port);
+            let _logged = self.attach_program(config, overlays.programs_mut(), port);
         }
     }
 
@@ -241,21 +250,32 @@ impl Ports {
     }
 
     /// Applies source validation to a port that is being attached or changed.
-    pub(crate) async fn admit(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) -> PortHold {
-        self.update(host, overlays, link).await;
+    pub(crate) async fn admit(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        link: &Link,
+    ) -> Result<PortHold, DatapathError> {
+        self.update(host, overlays, link).await?;
         let known = self.admitting.entry(link.index).or_default();
         let token = known.upgrade().unwrap_or_default();
         *known = Arc::downgrade(&token);
-        PortHold(token)
+        Ok(PortHold(token))
     }
 
     /// Applies the addresses in the alias of a port, and tells the node of them.
-    async fn update(&mut self, host: &Shared, overlays: &mut Overlays, link: &Link) {
+    async fn update(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        link: &Link,
+    ) -> Result<(), DatapathError> {
         let port = info(link);
-        self.attach_program(&host.config, overlays.programs_mut(), &port);
+        let attached = self.attach_program(&host.config, overlays.programs_mut(), &port);
         self.isolation.update(overlays, &port);
         self.pin_mac(host, link).await;
         tell(host, PortChange::Seen(port)).await;
+        attached
     }
 
     /// Handles the deletion of any interface. Returns whether it was a port.
@@ -298,7 +318,7 @@ impl Ports {
         set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
         // This notification may be older than the admission of the port, and must not undo it.
         if link.up || link.alias.is_some() {
-            self.update(host, overlays, link).await;
+            let _logged = self.update(host, overlays, link).await;
         }
         // The reconciliation also updates the source validation of sleeve and Open vSwitch.
         !link.up || !overlays.is_bpf()
@@ -335,7 +355,7 @@ impl Ports {
         }
         for (port, link) in ports.iter().zip(present.values()) {
             set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
-            self.attach_program(&host.config, overlays.programs_mut(), port);
+            let _logged = self.attach_program(&host.config, overlays.programs_mut(), port);
             self.pin_mac(host, link).await;
         }
         tell(host, PortChange::Scanned(ports, alive.into_iter().collect())).await;

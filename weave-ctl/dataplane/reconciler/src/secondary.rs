@@ -8,6 +8,7 @@ use weave_linux::NetError;
 use weave_linux::bridge::is_port;
 use weave_linux::identity::Identity;
 use weave_linux::link::Link;
+use weave_linux::marks::Mark;
 use weave_linux::secondary::{self, End, Interface};
 use weave_node::Input;
 use weave_node::policy::{Interfaces, OtherInterfaces, PolicyInput};
@@ -82,6 +83,11 @@ impl SecondaryPorts {
         overlays: &mut Overlays,
         link: &Link,
     ) -> Result<(), NetError> {
+        if let Some((info, _)) = self.found.ports.get_mut(&link.index) {
+            // The container's weave interface may be gone, and then no listing finds this port.
+            info.was_restricted = link.marks.contains(&Mark::Restricted);
+            self.tell(host).await;
+        }
         let Some(nsid) = link.peer_nsid else { return Ok(()) };
         let is_known = self.found.containers.contains_key(&nsid);
         // Either the first port of a container, or a further interface.
@@ -211,11 +217,18 @@ impl SecondaryPorts {
     }
 
     async fn tell(&mut self, host: &Shared) {
-        // The firewall must not wait for the next reconciliation, which only makes up for a failure here.
-        if self.told.ports != self.found.ports
-            && let Ok(links) = host.nl.links().await
-        {
-            host.firewall.adapt(&links);
+        let bridges = |all: &OtherInterfaces| {
+            let ports = all.ports.iter();
+            Vec::from_iter(ports.map(|(ifindex, (_, port))| (*ifindex, port.bridge.clone())))
+        };
+        if bridges(&self.told) != bridges(&self.found) {
+            match host.nl.links().await {
+                Ok(links) => host.firewall.adapt(&links),
+                // The node would open the new ports. The next reconciliation tries again.
+                Err(error) => {
+                    return tracing::warn!(%error, "cannot adapt the firewall to the interfaces of containers");
+                }
+            }
         }
         if self.told != self.found {
             self.told.clone_from(&self.found);

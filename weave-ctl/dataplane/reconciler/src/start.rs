@@ -123,6 +123,7 @@ impl Guarded {
             tracing::warn!(error = %problem, "containers get no IPv6 addresses");
             config.ipv6 = None;
         }
+        crate::policy::close_if_rules_are_lost(nl, &config.paths.bpf_dir).await?;
         let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
         // The mark tells a launch that finds none of weave's files whether this host has a password.
         let marked = async {
@@ -171,7 +172,7 @@ impl Guarded {
             store.save_exposed(&exposed)?;
         }
         let (sender, commands) = mpsc::unbounded_channel();
-        let exposure = Exposure::restore(nl, node, &config, &traffic_rules, store, exposed).await;
+        let exposure = Exposure::restore(nl, node, &config, &traffic_rules, store, exposed).await?;
         let shared = Shared {
             exposure,
             firewall: Firewall::new(self.port_rules.clone(), traffic_rules),

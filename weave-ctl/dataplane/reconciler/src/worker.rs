@@ -18,7 +18,7 @@ use weave_mesh::targets::Families;
 use weave_node::policy::{PolicyInput, PolicyOutput};
 use weave_node::{AddressUse, Input, NodeReport};
 use weave_overlay::backend::Backend;
-use weave_overlay::fastdp::datapath::Datapath;
+use weave_overlay::fastdp::datapath::{Datapath, DatapathError};
 use weave_overlay::fastdp::esp::GRACE;
 use weave_paths::{KernelCommand, NewPath, PathInput, Protection, SessionId};
 use weave_policy::world::Exemption;
@@ -65,7 +65,7 @@ pub(crate) enum Command {
     Kernel(Box<KernelCommand>),
     Tables(NewTables),
     Policy(PolicyOutput),
-    Admit(Box<Link>, oneshot::Sender<PortHold>),
+    Admit(Box<Link>, oneshot::Sender<Result<PortHold, DatapathError>>),
     AdoptSecondary(
         Box<Link>,
         Vec<PendingInterface>,

@@ -1,6 +1,7 @@
 //! Status report of the daemon, with the keys and the key order of Weave Net's JSON (control.md 3.4).
 //!
 //! Fields marked "extension" do not exist in Weave Net's report.
+#![forbid(unsafe_code)]
 
 pub mod fastdp;
 pub(crate) mod health;

@@ -1,4 +1,5 @@
 //! Types shared by all crates of weave: peer names, addresses, subnets, and formatting of sizes and times.
+#![deny(unsafe_code)]
 
 pub mod address;
 pub mod allowed;
@@ -14,6 +15,7 @@ pub mod network;
 pub mod path_table;
 pub mod paths;
 pub mod socket_address;
+#[allow(unsafe_code, reason = "system calls")]
 pub mod sockopt;
 pub mod sources;
 #[cfg(feature = "stream")]

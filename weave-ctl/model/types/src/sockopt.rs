@@ -18,6 +18,33 @@ pub fn set(socket: &impl AsRawFd, level: i32, option: i32, value: i32) -> io::Re
     }
 }
 
+/// Reads an option into `value`, and returns its length in bytes.
+///
+/// # Errors
+/// Returns the error of `getsockopt`.
+pub fn get(socket: &impl AsRawFd, level: i32, option: i32, value: &mut [u8]) -> io::Result<usize> {
+    let fd = socket.as_raw_fd();
+    // Some options take input, which must not be a pointer.
+    value.fill(0);
+    let mut length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
+    // SAFETY: the descriptor is open and `value` is writable for `length` bytes.
+    match unsafe { libc::getsockopt(fd, level, option, value.as_mut_ptr().cast(), &raw mut length) } {
+        0 => Ok(length as usize),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Returns the 32-bit field at an offset of a connection's `struct tcp_info`, in bytes.
+///
+/// # Errors
+/// Returns the error of `getsockopt`, or `Unsupported` if the kernel lacks the field.
+pub fn tcp_info(socket: &impl AsRawFd, offset: usize) -> io::Result<u32> {
+    let mut info = [0; size_of::<libc::tcp_info>()];
+    let length = get(socket, libc::IPPROTO_TCP, libc::TCP_INFO, &mut info)?;
+    let field = info.get(offset..length).and_then(<[u8]>::first_chunk);
+    Ok(u32::from_ne_bytes(*field.ok_or(io::ErrorKind::Unsupported)?))
+}
+
 /// Allows a socket to bind to an address that this host does not have yet, for example during boot.
 ///
 /// # Errors

@@ -116,6 +116,7 @@ pub enum Code {
     ProgramDetached,
     Quarantined,
     QuotaReached,
+    RawSockets,
     Relayed,
     Restarted,
     Restarting,

@@ -120,6 +120,9 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::LabelIgnored(name) => Finding::problem(Code::ContainerNotAttached, format!("the label weave.egress of {name} has no effect when the container starts"))
             .why("weave restricts only attached containers, so after each start this one can connect to anything until it is attached")
             .run("create it again with --net=weave"),
+        Notice::RawSockets(name) => Finding::note(Code::RawSockets, format!("the sandbox {name} has the capability NET_RAW"))
+            .why("with raw sockets it can signal to its neighbours, and send packets through an interface that Docker has just added")
+            .run("create it again with --cap-drop=NET_RAW"),
         Notice::PeerDropped(text) => Finding::warning(Code::PeerDropped, text)
             .why("only other hosts may use weave's ports, and that interface seems to lead to containers or virtual machines")
             .run("if the sender is a peer behind a VPN or another link to other hosts: weave connect ADDRESS, on this host")

@@ -17,6 +17,7 @@
 //! questions and answers; a command gets the answers of all hosts, and joins the two ends of each aggregate
 //! (`weave-ctl/observe/inspect/src/merge.rs`). `weave map` is served by the command, so the daemon has no port for
 //! browsers.
+#![forbid(unsafe_code)]
 
 pub mod causes;
 mod describe;

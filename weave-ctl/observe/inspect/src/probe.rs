@@ -279,19 +279,13 @@ fn echo(to: IpAddr, size: Size) -> io::Result<Outcome> {
 
 /// Returns the MTU towards the peer of a connected socket, in bytes.
 fn path_mtu(socket: &Socket, to: IpAddr) -> io::Result<u32> {
-    use std::os::fd::AsRawFd as _;
     let (level, name) = match to {
         IpAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU),
         IpAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_MTU),
     };
-    let fd = socket.as_raw_fd();
-    let mut mtu = 0u32;
-    let mut length = size_of::<u32>() as libc::socklen_t;
-    // SAFETY: the descriptor is open, and `mtu` is writable for `length` bytes.
-    match unsafe { libc::getsockopt(fd, level, name, (&raw mut mtu).cast(), &raw mut length) } {
-        0 => Ok(mtu),
-        _ => Err(io::Error::last_os_error()),
-    }
+    let mut mtu = [0; size_of::<u32>()];
+    weave_types::sockopt::get(socket, level, name, &mut mtu)?;
+    Ok(u32::from_ne_bytes(mtu))
 }
 
 /// Returns the addresses of the sockets of this thread's namespace that wait for clients (proc_net(5)).

@@ -8,8 +8,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -127,9 +125,7 @@ impl<'a> Recorder<'a> {
 
     async fn follow(&mut self, queries: &mut mpsc::Receiver<Query>) -> anyhow::Result<Infallible> {
         let mut aggregates = Aggregates::open(&self.daemon.host.config().paths.bpf_dir)?;
-        // SAFETY: the descriptor is owned, and lives as long as the registration.
-        let news = unsafe { AsyncFd::register_with_interest(aggregates.news()?, Interest::READABLE) }
-            .map_err(std::io::Error::from)?;
+        let news = weave_linux::descriptors::watch_readable(aggregates.news()?)?;
         // Nobody knows any more who had the addresses of what was counted before the start.
         block_in_place(|| aggregates.read(false))?;
         let mut watched_until = Instant::now();

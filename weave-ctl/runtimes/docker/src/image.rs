@@ -98,6 +98,11 @@ impl DockerContainer {
             .map_or(Ok(Sources::None), |text| text.parse())
     }
 
+    /// Returns whether the container has the label `weave.rate`, valid or not.
+    pub(crate) fn has_rate(&self) -> bool {
+        self.labels.contains_key(RATE)
+    }
+
     /// Returns the bandwidth limits of the labels `weave.rate` and `weave.burst`; `None` without a rate. Labels of the
     /// image count only as far as they restrict the container.
     ///

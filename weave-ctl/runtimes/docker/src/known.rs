@@ -37,6 +37,8 @@ const TERMINATION_SIGNALS: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKIL
 struct Entry {
     directory: Option<PathBuf>,
     image: Option<ImageConfig>,
+    /// Whether the container has the label `weave.egress`.
+    is_sandbox: bool,
     pid: Option<u32>,
     stop_signal: i32,
     /// In seconds.
@@ -56,6 +58,7 @@ impl Entry {
                 .find(|one| one.ends_with(&found.id))
                 .map(Path::to_owned),
             image: found.image.clone().map(ImageConfig::without_other_variables),
+            is_sandbox: found.labels.contains_key(weave_policy::sandbox::LABEL),
             pid: found.pid,
             stop_signal: found.stop_signal,
             stop_timeout: found.stop_timeout,
@@ -158,6 +161,10 @@ impl Known {
         let entries = self.entries.lock().await;
         let old = entries.iter().filter(|(_, entry)| entry.has_survived());
         old.map(|(id, _)| id.clone()).collect()
+    }
+
+    pub(crate) async fn has_sandbox(&self) -> bool {
+        self.entries.lock().await.values().any(|entry| entry.is_sandbox)
     }
 
     pub(crate) async fn ids(&self) -> Vec<String> {

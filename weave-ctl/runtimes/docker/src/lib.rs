@@ -1,5 +1,7 @@
 //! Docker integration: API client, API proxy, network plugin, and the translation of its containers into interfaces (control.md 1.12, 4).
+#![forbid(unsafe_code)]
 
+mod availability;
 mod client;
 pub mod container;
 pub mod engine;
@@ -12,7 +14,6 @@ mod lookup;
 mod notices;
 pub mod options;
 pub mod plugin;
-mod process;
 pub mod proxy;
 pub mod service;
 pub mod tls;

@@ -23,7 +23,7 @@ use crate::plugin::network::{self, Keeper, Problem};
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
 use crate::service::Settings;
 use crate::tracker::{Tracker, Turn};
-use crate::{DockerError, process};
+use crate::{DockerError, availability};
 
 /// Maximum number of containers that are inspected at the same time.
 const MAX_CONCURRENT: usize = 16;
@@ -227,6 +227,7 @@ impl Watcher {
             }
             ContainerEvent::Disconnected => {
                 self.is_connected.send_replace(false);
+                availability::set_serving(false);
                 return;
             }
             ContainerEvent::NetworkRemoved => return self.network_removed.notify_one(),
@@ -245,6 +246,8 @@ impl Watcher {
             }
             ContainerLife::Running { ids, first } => {
                 self.is_connected.send_replace(true);
+                availability::set_serving(true);
+                self.endpoints.control().host.policy().preload();
                 if first {
                     self.undescribed.send_replace(Some(ids.iter().cloned().collect()));
                 }
@@ -370,7 +373,7 @@ impl Watcher {
             // `kill_if` opens the process before it asks Docker, so it never kills another process that reuses the PID.
             let is_same =
                 || async { lookup::container_state(&self.docker, id).await == ContainerState::Running(pid) };
-            let killed = process::kill_if(pid, is_same).await;
+            let killed = weave_linux::process::kill::kill_if(pid, is_same).await;
             killed.map_err(|e| NetError::kernel("kill the container's first process", e))
         };
         if let Err(error) = killed {
@@ -411,13 +414,13 @@ impl Watcher {
         let ours = Vec::from_iter(ours.into_iter().map(|record| record.port));
         let is_ours = |one: &NetworkEndpoint| ours.contains(&plugin_pair::port(&one.id));
         self.set_client(id, Some(found.as_client(is_ours)));
-        let is_sandbox_without_plugin =
-            ours.is_empty() && found.labels.contains_key(weave_policy::sandbox::LABEL);
+        let is_sandbox = found.labels.contains_key(weave_policy::sandbox::LABEL);
+        let is_sandbox_without_plugin = is_sandbox && ours.is_empty();
+        let name = found.name.clone();
         if is_sandbox_without_plugin && found.network_mode != "none" && !found.waits_for_weave() {
-            crate::notices::set(
-                &label,
-                Some(weave_api_types::Notice::LabelIgnored(found.name.clone())),
-            );
+            crate::notices::set(&label, Some(weave_api_types::Notice::LabelIgnored(name)));
+        } else if is_sandbox && found.pid.is_some_and(weave_linux::container::may_use_raw_sockets) {
+            crate::notices::set(&label, Some(weave_api_types::Notice::RawSockets(name)));
         }
         let opened = match found.open(id) {
             Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {

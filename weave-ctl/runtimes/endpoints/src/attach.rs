@@ -211,6 +211,7 @@ impl Slot {
         let mut record = self.record().ok_or(NetError::NotAttached)?;
         let port = self.port().await?.ok_or(NetError::NotAttached)?;
         record.container = container;
+        bandwidth::set(&self.state.nl, &port, record.limits()).await?;
         self.state.admit(&record, port).await.map(drop)
     }
 }
@@ -743,7 +744,7 @@ impl State {
         let labelling = match record.container.labels.clone() {
             Some(labels) => {
                 // If the records are lost, the container must not pass for one without labels, which no policy selects.
-                let has_labels = !labels.workload.labels.is_empty();
+                let has_labels = !labels.workload.labels.is_empty() || labels.workload.egress.is_some();
                 Mark::Labelled.set(&self.nl, &port, has_labels).await?;
                 Labelling::Known(Endpoint { addresses, ..labels })
             }

@@ -183,7 +183,7 @@ impl Endpoints {
         }
         // A further interface must not escape the container's rules and limits.
         if let Some(other) = present.iter().find(|other| other.runtime.owns_interface()) {
-            record.container.labels = record.container.labels.or(other.container.labels.clone());
+            record.container.labels = other.container.labels.clone().or(record.container.labels);
             record.container.limits = record.container.limits.or(Some(other.limits()));
         }
         if let Some(sources) = labels.as_ref().and_then(|labels| labels.get(sources::LABEL)) {
@@ -343,14 +343,31 @@ impl Endpoints {
     ///
     /// # Errors
     /// If the container has no interface that the command may change, or the addresses cannot be released.
-    pub async fn detach(&self, Detach { target, mut wanted }: Detach) -> Result<Changed, Error> {
-        let control = self.control();
+    pub async fn detach(&self, Detach { target, wanted }: Detach) -> Result<Changed, Error> {
         let records = self.find(&target).await?;
+        let changed = self.remove_addresses(&target, &records, wanted).await?;
+        let running = match &target {
+            Target::Running(running) => Some(&running.container),
+            Target::Named(_) | Target::All => None,
+        };
+        if let Some(container) = running.or(records.first().map(|record| &record.container)) {
+            self.0.lift_restriction(container).await?;
+        }
+        Ok(changed)
+    }
+
+    async fn remove_addresses(
+        &self,
+        target: &Target,
+        records: &[Record],
+        mut wanted: Vec<Wanted>,
+    ) -> Result<Changed, Error> {
+        let control = self.control();
         let own = records.iter().find(|record| !record.runtime.owns_interface());
         if let (None, Some(other)) = (own, records.first()) {
             return Err(Error::OwnedByRuntime(other.container.name.clone()));
         }
-        let owner = match (own, &target) {
+        let owner = match (own, target) {
             (Some(own), _) => own.owner.clone(),
             (None, Target::Running(running)) => running.owner.clone(),
             (None, Target::Named(name)) => {

@@ -1,8 +1,8 @@
 //! Hosts file and `resolv.conf` of a Docker container (control.md 4.6, cli.md 4.8).
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use weave_linux::gateway::Use;
@@ -47,7 +47,7 @@ impl Files {
         let Some(path) = self.hosts.as_deref().map(on_host) else {
             return Ok(());
         };
-        let present = fs::read_to_string(&path).unwrap_or_default();
+        let present = hosts_file::read(&path).unwrap_or_default();
         let parse = |line: &String| match line.strip_suffix(":host-gateway") {
             // Docker has written the address into the present file.
             Some(name) => format!("{name}:{}", hosts_file::address_of(&present, name)?)

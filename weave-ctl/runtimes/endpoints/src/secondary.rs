@@ -1,10 +1,11 @@
 //! Beginning and end of a container's [secondary ports](weave_linux::secondary).
 
 use weave_linux::link::Link;
-use weave_linux::{NetError, secondary};
+use weave_linux::marks::Mark;
+use weave_linux::{NetError, bridge, container_guard, secondary};
 use weave_reconciler::PendingInterface;
 
-use crate::{Endpoints, Error, State};
+use crate::{Container, Endpoints, Error, State};
 
 impl Endpoints {
     /// Waits until network policy applies to all interfaces of the container behind a port, and to those that it is about to get.
@@ -28,11 +29,34 @@ impl Endpoints {
 }
 
 impl State {
-    /// Releases the secondary ports of containers that are detached. One that has only lost its weave interface still has its
-    /// record, and gains nothing. `links` are all devices of the host.
+    /// Ends the rules of a container that a command has detached, unless it has another weave interface.
+    pub(crate) async fn lift_restriction(&self, container: &Container) -> Result<(), Error> {
+        let Some(namespace) = &container.namespace else {
+            return Ok(());
+        };
+        let Some(ns) = namespace.open().await else {
+            return Ok(());
+        };
+        let nsid = self.nl.nsid_of(&ns).await?;
+        let mut links = self.nl.links().await?;
+        links.retain(|link| nsid.is_some() && link.peer_nsid == nsid);
+        if links.iter().any(|link| bridge::is_port(&link.name)) {
+            return Ok(());
+        }
+        for port in links.into_iter().filter(secondary::is_secondary) {
+            self.control.host.release_secondary_port(port).await?;
+        }
+        if let Err(error) = container_guard::remove(&ns).await {
+            tracing::warn!(%error, "interfaces that a container gets from now on may stay closed");
+        }
+        Ok(())
+    }
+
+    /// Releases the secondary ports of containers that are detached, and have had no rules. One that has only lost its weave
+    /// interface still has its record. `links` are all devices of the host.
     pub(crate) async fn release_secondary_ports(&self, links: &[Link]) -> Result<(), Error> {
         for port in secondary::orphans(links) {
-            if !self.has_record_for(port).await? {
+            if !port.marks.contains(&Mark::Restricted) && !self.has_record_for(port).await? {
                 self.control.host.release_secondary_port(port.clone()).await?;
             }
         }

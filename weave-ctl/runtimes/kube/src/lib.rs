@@ -20,6 +20,7 @@
 //! of the mark takes part.
 //!
 //! The bridge has a static entry for each container whose addresses are checked, and floods no unicast to its port.
+#![forbid(unsafe_code)]
 
 pub mod agent;
 pub mod api;

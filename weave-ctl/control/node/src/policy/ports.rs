@@ -21,6 +21,8 @@ pub struct PortInfo {
     pub netns_id: Option<i32>,
     /// Source addresses that the container may use; `None` if the port's alias has none.
     pub sender: Option<Sender>,
+    /// Whether the port is marked as one to which enforced rules have applied.
+    pub was_restricted: bool,
 }
 
 /// Source addresses that a container may use.

@@ -68,7 +68,11 @@ impl Plan {
             } else if let Some(driver) = foreign {
                 plan.leave(key, driver);
             } else if let Err(reason) = plan.add(key, network, project, host) {
-                refusals.push(format!("The network {key} cannot be on weave: {}", reason.text));
+                refusals.push(format!(
+                    "The network {} cannot be on weave: {}",
+                    key.escape_debug(),
+                    reason.text
+                ));
             }
         }
         if !refusals.is_empty() {

@@ -32,13 +32,17 @@ mod allowed;
 pub mod attach;
 pub mod datapath;
 pub mod esp;
+#[allow(unsafe_code, reason = "system calls")]
 mod frame_log;
 pub mod loader;
 pub mod maps;
+#[allow(unsafe_code, reason = "system calls")]
 mod netkit;
 pub mod networks;
 pub(crate) mod repairs;
 pub mod sender;
+#[allow(unsafe_code, reason = "system calls")]
 mod syscall;
+#[allow(unsafe_code, reason = "system calls")]
 pub mod table;
 pub mod xdp;

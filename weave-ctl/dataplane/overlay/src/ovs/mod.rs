@@ -12,6 +12,7 @@ mod rules;
 mod saved;
 #[cfg(test)]
 mod tests;
+#[allow(unsafe_code, reason = "system calls")]
 mod upcalls;
 
 use std::collections::{BTreeMap, BTreeSet};

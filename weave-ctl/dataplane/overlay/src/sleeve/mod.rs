@@ -37,6 +37,7 @@
 //! to VXLAN by sleeve's threads, which write the VXLAN header.
 
 mod allowed;
+#[allow(unsafe_code, reason = "selects instructions by the features of the processor")]
 mod checksum;
 pub(crate) mod cipher;
 mod coalesce;
@@ -68,8 +69,10 @@ mod segment;
 mod send_queue;
 mod shared;
 mod snapshot;
+#[allow(unsafe_code, reason = "system calls")]
 mod socket;
 pub mod stream;
+#[allow(unsafe_code, reason = "system calls")]
 mod tap;
 mod vxlan;
 mod worker;

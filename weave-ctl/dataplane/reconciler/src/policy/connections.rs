@@ -16,6 +16,9 @@ use weave_policy::rules::{Decision, RuleSet};
 use weave_policy::workload::Port;
 use weave_policy::world::{LocalPort, World};
 
+/// Number of sockets above which a change of the rules lists none of a container.
+const MAX_SOCKETS: usize = 1 << 18;
+
 /// Container of this host, whose sockets can be listed.
 pub(super) struct Container<'a> {
     pub(super) ifindex: u32,
@@ -90,7 +93,7 @@ pub(super) async fn track_accepted(
     let tracked = flows(host, is_tcp).await;
     for container in containers {
         let entered = async {
-            let sockets = container.connections().await?.into_iter();
+            let sockets = container.connections(MAX_SOCKETS).await?.into_iter();
             let sockets = sockets.filter(|one| one.protocol == TCP && one.is_accepted);
             let flows = tracked
                 .iter()
@@ -149,9 +152,15 @@ pub(super) async fn end_forbidden(
 
 impl Container<'_> {
     /// Returns the connections between the addresses of the port and other ends, as its port sees them. A sidecar
-    /// has its sockets behind a translation.
-    pub(super) async fn connections(&self) -> std::io::Result<Vec<Connection>> {
-        let listed = self.ns.run(connections::list).await;
+    /// has its sockets behind a translation. Fails if the container has more than `limit` sockets and tracked flows.
+    pub(super) async fn connections(&self, limit: usize) -> std::io::Result<Vec<Connection>> {
+        let list = move || {
+            if connections::count() > limit {
+                return Err(std::io::Error::other(format!("it has more than {limit} sockets")));
+            }
+            connections::list()
+        };
+        let listed = self.ns.run(list).await;
         let mut all = listed.map_err(std::io::Error::other)??;
         let translations = Translations::of(Some(&self.ns)).await;
         let own = &self.port.addresses;
@@ -175,7 +184,7 @@ impl Container<'_> {
 
     async fn end_forbidden(&self, enforcer: &mut Enforcer, worlds: [&Arc<World>; 2], host: &Translations) {
         let ended = async {
-            let mut all = self.connections().await?;
+            let mut all = self.connections(MAX_SOCKETS).await?;
             block_in_place(|| {
                 let [was_denied, is_denied] =
                     worlds.map(|world| denies(world, &enforcer.names, self.ifindex));

@@ -1,6 +1,6 @@
 //! Keeps a [guard](weave_linux::container_guard) in each container with enforced rules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_linux::container_guard::{self, Guard};
 use weave_linux::{Netlink, namespaces};
@@ -56,6 +56,11 @@ impl Guards {
         interfaces: &BTreeMap<i32, Interfaces>,
     ) -> BTreeMap<u32, String> {
         let mut failed = BTreeMap::new();
+        // A sandbox that has lost all its ports keeps its guard, which closes the interfaces that it gets later.
+        let in_use = BTreeSet::from_iter(world.ports.values().filter_map(|port| port.netns_id));
+        let is_ordinary = |entry: &Option<Entry>| entry.as_ref().is_some_and(|entry| !entry.guard.is_sandbox);
+        self.0
+            .retain(|nsid, entry| in_use.contains(nsid) || is_ordinary(entry));
         let changes = self.changes(world, interfaces);
         if changes.is_empty() {
             return failed;

@@ -15,6 +15,9 @@ use weave_policy::world::World;
 
 use super::{Kernel, State, connections};
 
+/// Number of sockets above which a sweep lists none of a container. Other containers wait for it, as often as that one likes.
+const MAX_SWEPT_SOCKETS: usize = 8192;
+
 /// Removes the outside names that lead to this host or to a neighbour on Docker's bridges. Only the routes tell: one of the type
 /// `local` gives the host addresses that no interface has, and a bridge can have a public subnet.
 pub async fn without_this_host(nl: &Netlink, world: &World, resolved: &[Resolution]) -> Vec<Resolution> {
@@ -22,7 +25,13 @@ pub async fn without_this_host(nl: &Netlink, world: &World, resolved: &[Resoluti
     let bridges = BTreeSet::from_iter(secondary.filter_map(|port| port.bridge.as_deref()));
     let mut kept = Vec::new();
     for resolution in resolved {
-        if resolution.is_local || !underlay::stays_on_host(nl, resolution.address, &bridges).await {
+        // An address whose route is unknown stays closed.
+        if resolution.is_local
+            || matches!(
+                underlay::stays_on_host(nl, resolution.address, &bridges).await,
+                Ok(false)
+            )
+        {
             kept.push(resolution.clone());
         }
     }
@@ -173,7 +182,8 @@ async fn sweep(
         let flows = block_in_place(|| enforcer.flows.destinations(ifindex));
         let mut used = BTreeMap::from_iter(flows.into_iter().map(|address| (address, Use::Flow)));
         if let Some(container) = containers.iter().find(|container| container.ifindex == ifindex) {
-            let sockets = container.connections().await?;
+            // Without its sockets, the container's flows still show what it has used lately.
+            let sockets = container.connections(MAX_SWEPT_SOCKETS).await.unwrap_or_default();
             used.extend(sockets.iter().map(|socket| (socket.remote.ip(), Use::Socket)));
         }
         block_in_place(|| enforcer.names.sweep(rules, ifindex, &used))?;

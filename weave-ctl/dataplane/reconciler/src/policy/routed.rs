@@ -11,10 +11,20 @@ use weave_policy::{netfilter, published, sandbox};
 #[derive(Default)]
 pub(super) struct RoutedRules {
     is_kubernetes: bool,
-    /// Chains, empty for no table; `None` if the kernel's state is unknown.
-    chains: Option<String>,
-    /// Rules as the kernel listed them after their installation.
-    listed: Option<String>,
+    table: Table,
+}
+
+/// State of the table in the kernel.
+#[derive(Default)]
+enum Table {
+    #[default]
+    Unknown,
+    Absent,
+    Installed {
+        chains: String,
+        /// Rules as the kernel listed them after their installation; `None` if that has failed.
+        listed: Option<String>,
+    },
 }
 
 impl RoutedRules {
@@ -49,16 +59,38 @@ impl RoutedRules {
             .into_iter()
             .flatten()
             .reduce(|first, second| first + &second);
-        if self.chains.as_deref() != Some(chains.as_deref().unwrap_or_default()) {
-            policy_table::apply(ns, chains.as_deref()).await?;
-            self.listed = policy_table::list(ns).await;
-            self.chains = Some(chains.unwrap_or_default());
+        let is_current = match &self.table {
+            Table::Unknown => false,
+            Table::Absent => chains.is_none(),
+            Table::Installed {
+                chains: installed, ..
+            } => chains.as_ref() == Some(installed),
+        };
+        if is_current {
+            return Ok(());
         }
+        // A program that fails may have changed the table nevertheless.
+        self.table = Table::Unknown;
+        policy_table::apply(ns, chains.as_deref()).await?;
+        self.table = match chains {
+            Some(chains) => Table::Installed {
+                chains,
+                listed: policy_table::list(ns).await,
+            },
+            None => Table::Absent,
+        };
         Ok(())
     }
 
-    /// Returns whether another program has changed the table. The next [`Self::apply`] repairs it.
+    /// Returns whether another program may have changed the table. The next [`Self::apply`] repairs it.
     pub(super) async fn was_changed(&mut self, ns: &Netns) -> bool {
-        self.listed.is_some() && policy_table::list(ns).await != self.listed && self.chains.take().is_some()
+        let Table::Installed { listed, .. } = &self.table else {
+            return false;
+        };
+        if listed.is_some() && policy_table::list(ns).await == *listed {
+            return false;
+        }
+        self.table = Table::Unknown;
+        true
     }
 }

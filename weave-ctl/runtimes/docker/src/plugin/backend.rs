@@ -30,6 +30,11 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         None
     }
 
+    /// Waits for a turn of the daemon's loop.
+    fn ping(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
     /// Returns the named networks of the cluster.
     fn networks(&self) -> Arc<Networks> {
         Arc::default()
@@ -112,6 +117,11 @@ impl Backend for Endpoints {
 
     fn ipv6_range(&self) -> Option<Ipv6Range> {
         self.settings().ipv6
+    }
+
+    async fn ping(&self) {
+        // The node answers this request at once, also while it starts.
+        let _ = self.control().node.has_synced_policies().await;
     }
 
     fn networks(&self) -> Arc<Networks> {

@@ -18,7 +18,7 @@ use weave_linux::{parse_mac, plugin_pair};
 use weave_types::address::network;
 
 use crate::known::Known;
-use crate::{DockerContainer, client};
+use crate::{DockerContainer, availability, client};
 
 /// Database of sandboxes, below the engine's data directory.
 const DATABASE: &str = "network/files/local-kv.db";
@@ -85,7 +85,7 @@ async fn search<T: Send + 'static>(
             return Ok(Some(found));
         }
     }
-    let info: Info = client::get(docker, "/info").await?;
+    let info: Info = availability::during_call(client::get(docker, "/info")).await?;
     Ok(search_in(info.docker_root_dir).await?)
 }
 

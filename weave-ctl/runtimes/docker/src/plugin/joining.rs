@@ -2,13 +2,10 @@
 //!
 //! The request names only the container's network namespace, and the API doesn't describe a container that is starting. But the
 //! engine's [`database`] does. If anything is missing, the port stays closed until the watcher describes the running container.
-//! One with the label `weave.egress` does not start then.
-
-use std::time::Duration;
+//! One that has, or may have, the label `weave.egress` does not start then.
 
 use anyhow::Result;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout, timeout_at};
 use weave_endpoints::Endpoints;
 use weave_linux::plugin_pair;
 use weave_policy::sandbox::LABEL;
@@ -17,17 +14,19 @@ use super::server::Request;
 use super::starting::{Start, Starts};
 use super::{Refusal, database};
 use crate::known::Known;
-use crate::lookup;
+use crate::{availability, lookup};
 
-/// Time for which Docker is kept waiting.
-const LIMIT: Duration = Duration::from_secs(3);
-/// Further time for the list of containers, after a failure.
-const LIST_LIMIT: Duration = Duration::from_millis(700);
+/// Whether any container that Docker may be starting is a sandbox.
+enum Sandboxes {
+    None,
+    Some,
+    Unknown,
+}
 
-/// Labels the port of an endpoint that joins a container of the engine at `docker`, if any rule may apply to it.
+/// Labels the port of an endpoint that joins a container of the engine at `docker`, if any rule or limit may apply to it.
 ///
 /// # Errors
-/// If that fails, and the container has or may have the label `weave.egress`.
+/// If that fails, and the container has or may have the label `weave.egress`, or has a bandwidth limit.
 pub(super) async fn admit(
     endpoints: &Endpoints,
     docker: &str,
@@ -37,15 +36,40 @@ pub(super) async fn admit(
     if docker.is_empty() {
         return Ok(());
     }
-    let deadline = Instant::now() + LIMIT;
-    let unconfined = |error: anyhow::Error| Refusal::Unconfined(format!("{error:#}"));
+    let owned = endpoints.clone();
+    let known = spawn_blocking(move || Known::restore(owned)).await;
+    let known = known.map_err(|_| Refusal::NotRunning)?;
     let has_rules = endpoints.control().host.policy().may_have_rules();
-    let applied = match until(deadline, describe(endpoints, docker, request)).await {
-        Ok(start) if start.is_sandbox() => return apply_rules(start, starts).await.map_err(unconfined),
-        Err(error) if may_have_label(docker).await => return Err(unconfined(error)),
-        _ if !has_rules => Ok(()),
-        Ok(start) => apply_rules_until(deadline, start, starts).await,
-        Err(error) => Err(error),
+    let applied = match database::container(&known, docker, &request.sandbox_key).await {
+        Ok(container) => {
+            let start = Start {
+                container,
+                known,
+                endpoints: endpoints.clone(),
+                docker: docker.to_owned(),
+                port: plugin_pair::port(&request.endpoint_id),
+                netns_path: request.sandbox_key.clone(),
+            };
+            if start.is_sandbox() {
+                return confine(start, starts).await.map_err(unconfined);
+            }
+            if start.container.has_rate() {
+                let labelled = label(&start).await;
+                labelled.map_err(|error| Refusal::Unlimited(format!("{error:#}")))?;
+            }
+            if !has_rules {
+                return Ok(());
+            }
+            // A missing label is no reason to leave the other interfaces open.
+            let labelled = label(&start).await;
+            starts.add(start).await.and(labelled)
+        }
+        Err(error) => match find_sandboxes(&known, docker).await {
+            Sandboxes::Some => return Err(unconfined(error)),
+            Sandboxes::Unknown => return Err(Refusal::UnknownLabels),
+            Sandboxes::None if has_rules => Err(error),
+            Sandboxes::None => Ok(()),
+        },
     };
     if let Err(error) = applied {
         tracing::warn!(
@@ -57,68 +81,49 @@ pub(super) async fn admit(
     Ok(())
 }
 
+fn unconfined(error: anyhow::Error) -> Refusal {
+    Refusal::Unconfined(format!("{error:#}"))
+}
+
 /// Applies the rules of an endpoint's container to the other interfaces that it has by now. Docker would ignore an error.
 pub(super) async fn admit_others(endpoints: &Endpoints, endpoint: &str) {
     let port = plugin_pair::port(endpoint);
-    let admitted = async { Ok(endpoints.admit_secondary_ports(&port, Vec::new()).await?) };
-    if let Err(error) = until(Instant::now() + LIMIT + LIST_LIMIT, admitted).await
+    if let Err(error) = endpoints.admit_secondary_ports(&port, Vec::new()).await
         && endpoints.control().host.policy().may_have_rules()
     {
         tracing::warn!(
-            error = %format_args!("{error:#}"),
+            %error,
             endpoint,
             "network policy may miss the first packets on Docker's own interfaces of a container"
         );
     }
 }
 
-async fn until<T>(deadline: Instant, work: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout_at(deadline, work).await?
+async fn find_sandboxes(known: &Known, docker: &str) -> Sandboxes {
+    match availability::during_call(lookup::list_stopped(docker)).await {
+        Ok(stopped) if stopped.iter().any(|one| one.labels.contains_key(LABEL)) => Sandboxes::Some,
+        Ok(_) => Sandboxes::None,
+        // An engine that is starting only restarts containers that have run before.
+        Err(_) if !availability::is_serving() && !known.has_sandbox().await => Sandboxes::None,
+        Err(_) => Sandboxes::Unknown,
+    }
 }
 
-/// Returns whether any container that Docker may be starting has the label `weave.egress`.
-async fn may_have_label(docker: &str) -> bool {
-    let listed = timeout(LIST_LIMIT, lookup::list_stopped(docker)).await;
-    listed
-        .into_iter()
-        .flatten()
-        .flatten()
-        .any(|container| container.labels.contains_key(LABEL))
-}
-
-async fn describe(endpoints: &Endpoints, docker: &str, request: &Request) -> Result<Start> {
-    let owned = endpoints.clone();
-    let known = spawn_blocking(move || Known::restore(owned)).await?;
-    Ok(Start {
-        container: database::container(&known, docker, &request.sandbox_key).await?,
-        known,
-        endpoints: endpoints.clone(),
-        docker: docker.to_owned(),
-        port: plugin_pair::port(&request.endpoint_id),
-        netns_path: request.sandbox_key.clone(),
-    })
-}
-
-async fn apply_rules(start: Start, starts: &Starts) -> Result<()> {
+async fn confine(start: Start, starts: &Starts) -> Result<()> {
     label(&start).await?;
     starts.add(start).await
 }
 
-/// A late label is no reason to refuse the container, or to leave its other interfaces open.
-async fn apply_rules_until(deadline: Instant, start: Start, starts: &Starts) -> Result<()> {
-    let labelled = until(deadline, label(&start)).await;
-    starts.add(start).await?;
-    labelled
-}
-
+/// Gives the port the labels and the bandwidth limit of its container.
 async fn label(start: &Start) -> Result<()> {
     let mut found = start.container.clone();
     // The API is needed only for a container that has never run.
     if !start.known.ids().await.contains(&found.id) {
-        found = lookup::with_image(&start.docker, found).await?;
+        found = availability::during_call(lookup::with_image(&start.docker, found)).await?;
     }
     let mut container = weave_endpoints::Container {
         name: found.name.clone(),
+        limits: found.bandwidth()?,
         ..Default::default()
     };
     found.label(&mut container)?;

@@ -99,6 +99,12 @@ pub(crate) enum Refusal {
     NoInterface,
     #[error("weave cannot apply the label weave.egress before the container starts: {0}")]
     Unconfined(String),
+    #[error("weave cannot apply the label weave.rate before the container starts: {0}")]
+    Unlimited(String),
+    #[error(
+        "Docker has not told weave whether this container has the label weave.egress; try again {UNAVAILABLE_CODE}"
+    )]
+    UnknownLabels,
     #[error("weave allocates IPv6 addresses of the whole subnet: omit --ip-range for IPv6")]
     Ipv6Range,
     #[error("name the IPv6 subnet with --subnet: weave was launched without --ipalloc-range6")]

@@ -21,7 +21,7 @@ use super::ipam::Pool;
 use super::options::{self, Kind, Known};
 use super::server::Request;
 use super::{Refusal, listing, routes};
-use crate::{DockerError, notices};
+use crate::{DockerError, availability, notices};
 
 /// Time within which Docker finishes the creation of a network.
 const CREATION: Duration = Duration::from_secs(30);
@@ -29,8 +29,6 @@ const CREATION: Duration = Duration::from_secs(30);
 const MAX_OFFERS: usize = 128;
 /// Number of addresses that are tried as the gateway of a placeholder.
 const MAX_DRAWS: u32 = 1000;
-/// Time limit for Docker's list of networks, while Docker waits for the plugin.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the networks are compared with Docker's list.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// The same while a network is refused, so that `doctor` soon stops reporting a refusal that an admin has lifted.
@@ -314,9 +312,9 @@ impl<B: Backend> Plugin<B> {
         if !self.can_look_up() {
             return Err(DockerError::Refused("Docker cannot be asked".to_owned()).into());
         }
-        match tokio::time::timeout(LOOKUP_TIMEOUT, self.learn()).await {
-            Err(_) | Ok(Err(DockerError::Unreachable(_))) => Err(Refusal::Undescribed),
-            Ok(learnt) => Ok(learnt.map(drop)?),
+        match availability::during_call(self.learn()).await {
+            Err(DockerError::Unreachable(_)) => Err(Refusal::Undescribed),
+            learnt => Ok(learnt.map(drop)?),
         }
     }
 

@@ -11,6 +11,7 @@ use futures_util::FutureExt as _;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
 
 use super::Refusal;
 use super::backend::Backend;
@@ -18,8 +19,14 @@ use super::driver::{Driver, Plugin};
 use super::ipam::Pool;
 
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
-/// Time after which Docker gets an answer even if the call is unfinished. Docker holds locks while it waits.
-const CALL_TIMEOUT: Duration = Duration::from_millis(4500);
+/// Time after which Docker is told that a removal is done, even if that is unfinished. Docker holds locks while it waits.
+const REMOVAL_TIMEOUT: Duration = Duration::from_millis(4500);
+/// Time limit of other calls, while the daemon responds. Docker itself limits only those to a managed plugin, to 30 s.
+const CALL_TIMEOUT: Duration = Duration::from_secs(100);
+/// Interval at which the daemon's loop is checked during a call.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of intervals without a turn of the loop after which the daemon counts as hung.
+const MAX_SILENT_CHECKS: u32 = 8;
 
 /// Body of any request; each call uses some of the fields.
 #[derive(Debug, Default, Deserialize)]
@@ -97,7 +104,11 @@ pub fn router<B: Backend>(
             Err(refusal) => {
                 if matches!(
                     refusal,
-                    Refusal::NotRunning | Refusal::TimedOut | Refusal::Undescribed | Refusal::CutOff(_)
+                    Refusal::NotRunning
+                        | Refusal::TimedOut
+                        | Refusal::Undescribed
+                        | Refusal::UnknownLabels
+                        | Refusal::CutOff(_)
                 ) {
                     plugin.backlog.add_refusal();
                 }
@@ -115,7 +126,25 @@ fn respond(status: StatusCode, answer: &Value) -> Response {
     (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], answer.to_string()).into_response()
 }
 
-/// Executes a call within [`CALL_TIMEOUT`]. A late removal is confirmed and goes on; a late creation is refused and undone.
+/// Completes once the daemon's loop has stopped. Intervals are counted, so that time in which the whole process stood still
+/// counts only once.
+async fn hung(backend: &impl Backend) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let silence = async {
+            for _ in 0..MAX_SILENT_CHECKS {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = backend.ping() => {}
+            () = silence => return,
+        }
+    }
+}
+
+/// Executes a call, and waits for it while the daemon responds. A late removal is confirmed and goes on; a late creation is refused and undone.
 async fn call_in_time<B: Backend>(
     plugin: &Arc<Plugin<B>>,
     driver: &Driver,
@@ -130,6 +159,7 @@ async fn call_in_time<B: Backend>(
     }
     let creates_endpoint = name == "CreateEndpoint";
     let (answer, answered) = oneshot::channel();
+    let backend = &plugin.backend;
     let plugin = Arc::clone(plugin);
     let driver = driver.clone();
     let path = path.to_owned();
@@ -143,16 +173,21 @@ async fn call_in_time<B: Backend>(
             plugin.delete_endpoint(&request.endpoint_id).await;
         }
     });
-    match tokio::time::timeout(CALL_TIMEOUT, answered).await {
-        Ok(Ok(result)) => result,
-        _ if matches!(
-            name,
-            "Leave" | "DeleteEndpoint" | "DeleteNetwork" | "ReleaseAddress" | "ReleasePool"
-        ) =>
-        {
-            Ok(Some(json!({})))
+    let is_removal = matches!(
+        name,
+        "Leave" | "DeleteEndpoint" | "DeleteNetwork" | "ReleaseAddress" | "ReleasePool"
+    );
+    let limit = if is_removal { REMOVAL_TIMEOUT } else { CALL_TIMEOUT };
+    tokio::select! {
+        biased;
+        Ok(result) = answered => result,
+        _ = timeout(limit, hung(backend)) => {
+            if is_removal || name == "EndpointOperInfo" {
+                Ok(Some(json!({})))
+            } else {
+                Err(Refusal::TimedOut)
+            }
         }
-        _ => Err(Refusal::TimedOut),
     }
 }
 

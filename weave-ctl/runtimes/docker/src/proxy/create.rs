@@ -1,6 +1,10 @@
 //! Rewrites requests that create a container to be attached (control.md 4.3, "create"). No I/O.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
+use serde_json::Value;
+use weave_policy::sandbox;
 
 use super::hostname::{add_nameserver, set_hostname};
 use super::object::Object;
@@ -48,6 +52,19 @@ pub(crate) struct Image {
     pub(crate) cmd: Option<Vec<String>>,
     /// Environment variables, as `NAME=VALUE`.
     pub(crate) env: Option<Vec<String>>,
+    /// Volumes, by their path in the container.
+    pub(crate) volumes: Option<BTreeMap<String, Value>>,
+    pub(crate) healthcheck: Option<Healthcheck>,
+    /// Program and arguments that run a `CMD-SHELL` health check.
+    pub(crate) shell: Option<Vec<String>>,
+}
+
+/// Relevant part of an image's health check.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Healthcheck {
+    /// `CMD`, `CMD-SHELL` or `NONE`, and the command.
+    test: Option<Vec<String>>,
 }
 
 /// Returns why the request is forwarded unchanged, as far as the request alone decides that.
@@ -78,8 +95,27 @@ pub(crate) fn rewrite(
 ) -> Result<Option<Object>, Failure> {
     let mut env = request.texts("Env")?;
     env.extend(image.env.iter().flatten().cloned());
-    if requested_addresses(&network_mode(&request)?, &env, settings.default_ipalloc).is_err() {
-        return Ok(None);
+    let mode = network_mode(&request)?;
+    // With the network mode `none`, the container has no interface until it is attached.
+    let is_confined = mode != "none" && request.labels("Labels")?.contains_key(sandbox::LABEL);
+    match requested_addresses(&mode, &env, settings.default_ipalloc) {
+        Ok(_) => {}
+        Err(NotAttached::Disabled) if is_confined => {
+            return Err(Failure::Unconfined("its image sets WEAVE_CIDR=none"));
+        }
+        Err(NotAttached::NotRequested) if is_confined => {
+            return Err(Failure::Unconfined(
+                "it has no WEAVE_CIDR, which --no-default-ipalloc requires",
+            ));
+        }
+        Err(_) => return Ok(None),
+    }
+    // Through a symbolic link, a volume can cover the wait helper with a program of the image.
+    if is_confined && image.volumes.iter().flatten().next().is_some() {
+        return Err(Failure::Unconfined("its image declares a volume"));
+    }
+    if is_confined {
+        delay_health_check(&mut request, image)?;
     }
     prepend_wait_helper(&mut request, image)?;
     let mut host_config = host_config(&request)?;
@@ -129,6 +165,33 @@ fn prepend_wait_helper(request: &mut Object, image: &Image) -> Result<(), Failur
     Ok(())
 }
 
+/// Makes the health check wait for the attachment too. Docker starts it without the entrypoint.
+fn delay_health_check(request: &mut Object, image: &Image) -> Result<(), Failure> {
+    let mut check = request.object("Healthcheck")?.unwrap_or_default();
+    let mut test = check.texts("Test")?;
+    if test.is_empty() {
+        let of_image = image.healthcheck.clone().unwrap_or_default();
+        test = of_image.test.unwrap_or_default();
+    }
+    let command = match test.split_first() {
+        Some((kind, command)) if kind == "CMD" => command.to_vec(),
+        Some((kind, line)) if kind == "CMD-SHELL" => {
+            let shell = [
+                request.one_or_more("Shell")?,
+                image.shell.clone().unwrap_or_default(),
+            ];
+            let shell = shell.into_iter().find(|shell| !shell.is_empty());
+            let shell = shell.unwrap_or_else(|| vec!["/bin/sh".to_owned(), "-c".to_owned()]);
+            [&shell, line].concat()
+        }
+        _ => return Ok(()),
+    };
+    let prefix = ["CMD", WAIT_PROGRAM].map(str::to_owned);
+    check.set("Test", &[&prefix[..], &command].concat())?;
+    request.set("Healthcheck", &check)?;
+    Ok(())
+}
+
 /// Mounts a directory of the wait helper, in place of any other mount at the same path.
 pub(super) fn mount_wait_directory(
     host_config: &mut Object,
@@ -144,6 +207,8 @@ pub(super) fn mount_wait_directory(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use serde_json::json;
+
     use super::super::tests::settings;
     use super::*;
 
@@ -151,7 +216,7 @@ mod tests {
         Image {
             entrypoint: Some(vec!["imgentry".to_owned()]),
             cmd: Some(vec!["imgcmd".to_owned()]),
-            env: None,
+            ..Image::default()
         }
     }
 
@@ -205,7 +270,7 @@ mod tests {
         let only = |entrypoint: Option<&str>, cmd: Option<&str>| Image {
             entrypoint: entrypoint.map(|e| vec![e.to_owned()]),
             cmd: cmd.map(|c| vec![c.to_owned()]),
-            env: None,
+            ..Image::default()
         };
         for (sent, image, expected) in [
             (
@@ -280,6 +345,39 @@ mod tests {
             None
         );
         assert!(forwarded("", sent, &with_env("WEAVE_CIDR=none"), &settings()).is_some());
+    }
+
+    #[test]
+    fn no_setting_of_an_image_runs_before_its_sandbox_is_attached() {
+        let rewritten = |image: Value| {
+            let request = Object::parse(br#"{"Cmd":["x"],"Labels":{"weave.egress":""}}"#);
+            let image = serde_json::from_value(image).unwrap();
+            let request = rewrite(request.unwrap().unwrap(), "", &image, &settings())?;
+            Ok::<_, Failure>(serde_json::to_value(request).unwrap())
+        };
+        for image in [
+            json!({"Env": ["WEAVE_CIDR=none"]}),
+            json!({"Volumes": {"/v/v": {}}}),
+        ] {
+            assert!(matches!(rewritten(image), Err(Failure::Unconfined(_))));
+        }
+        for (image, expected) in [
+            (
+                json!({"Healthcheck": {"Test": ["CMD", "a", "b"]}}),
+                json!(["CMD", "/w/w", "a", "b"]),
+            ),
+            (
+                json!({"Healthcheck": {"Test": ["CMD-SHELL", "a b"]}}),
+                json!(["CMD", "/w/w", "/bin/sh", "-c", "a b"]),
+            ),
+            (
+                json!({"Healthcheck": {"Test": ["CMD-SHELL", "a"]}, "Shell": ["s"]}),
+                json!(["CMD", "/w/w", "s", "a"]),
+            ),
+            (json!({"Healthcheck": {"Test": ["NONE"]}}), Value::Null),
+        ] {
+            assert_eq!(rewritten(image).unwrap()["Healthcheck"]["Test"], expected);
+        }
     }
 
     #[test]

@@ -119,6 +119,11 @@ pub(crate) enum Failure {
     /// Neither the request nor the image names a command.
     #[error("No command specified")]
     NoCommand,
+    /// Reason why the label `weave.egress` would not hold from the container's start.
+    #[error(
+        "the proxy cannot apply the label weave.egress to this container, because {0}: create it with --net=weave"
+    )]
+    Unconfined(&'static str),
     /// Field of the body with an unexpected type.
     #[error(transparent)]
     WrongType(#[from] object::WrongType),

@@ -355,7 +355,7 @@ async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
     plugin.networks.add("granted", known);
     let wait_reported = async |expected| {
         while format!("{:?}", crate::notices::all()).contains("network granted") != expected {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            sleep(Duration::from_millis(20)).await;
         }
     };
     let check = async {
@@ -367,7 +367,7 @@ async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
     };
     tokio::select! {
         () = plugin.follow_networks() => unreachable!(),
-        checked = tokio::time::timeout(Duration::from_secs(20), check) => checked.unwrap(),
+        checked = timeout(Duration::from_secs(20), check) => checked.unwrap(),
     }
 }
 

@@ -1,0 +1,233 @@
+//! Decides which egress rules apply to a query (control.md 6.10).
+//!
+//! A query can wait in a socket for longer than its container exists, and the next container may have the same address. So the
+//! table also remembers when each address was vacated, and a query that arrived before that is never answered.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use tokio::sync::Mutex;
+use weave_policy::domains::{Clients, NameRules, Restriction};
+
+/// Maximum number of vacated addresses that are told apart.
+const MAX_VACATED: usize = 4096;
+
+/// Sender of a query.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Sender {
+    /// Whoever had this source address when the query arrived, which it did at this time or later.
+    At(IpAddr, Instant),
+    /// Container in which a server has run since this time, with its weave address if that is known.
+    Inside(Option<IpAddr>, Instant),
+}
+
+/// Decision about a query.
+pub(crate) enum Admission {
+    Unrestricted,
+    Restricted(Restricted),
+    /// The query has to wait, because its sender's rules are not known.
+    Unknown,
+    /// The query gets no answer, because its sender has ended, and may have had rules.
+    Ended,
+}
+
+/// Client with egress rules.
+pub(crate) struct Restricted {
+    pub(crate) address: IpAddr,
+    pub(crate) rules: Arc<NameRules>,
+    /// Listed name for the same containers as the unlisted name of the query.
+    pub(crate) synonym: Option<String>,
+    /// Held by the client's one query that waits for the kernel.
+    pub(crate) turn: Arc<Mutex<()>>,
+}
+
+/// Clients of all servers of a host.
+pub(crate) struct Table {
+    /// `None` until the rules that an earlier daemon has left are known.
+    current: Option<Clients>,
+    has_restricted: bool,
+    /// Turn of each restricted port, by interface index.
+    turns: BTreeMap<u32, Arc<Mutex<()>>>,
+    /// Time at which each address was last taken from a restricted port.
+    vacated: BTreeMap<IpAddr, Instant>,
+    /// Until this time, any address that no port has now may have been vacated.
+    horizon: Option<Instant>,
+}
+
+impl Table {
+    /// Creates the table of a host that has no rules, or else is yet to learn those of an earlier daemon.
+    pub(crate) fn new(awaits_policy: bool) -> Self {
+        Self {
+            current: (!awaits_policy).then(Clients::new),
+            has_restricted: false,
+            turns: BTreeMap::new(),
+            vacated: BTreeMap::new(),
+            horizon: awaits_policy.then(Instant::now),
+        }
+    }
+
+    /// Replaces the clients. The ports that are missing from `clients` must be gone by `now`.
+    pub(crate) fn set(&mut self, clients: Clients, now: Instant) {
+        if self.vacated.len() >= MAX_VACATED {
+            self.horizon = std::mem::take(&mut self.vacated).into_values().max();
+        }
+        for (address, old) in self.current.iter().flatten() {
+            let has_left = clients.get(address).is_none_or(|new| new.port != old.port);
+            if has_left && old.restriction != Restriction::None {
+                self.vacated.insert(*address, now);
+            }
+        }
+        let restricted = clients
+            .values()
+            .filter(|client| client.restriction != Restriction::None);
+        let turn = |port| self.turns.get(&port).cloned().unwrap_or_default();
+        self.turns = restricted
+            .map(|client| (client.port, turn(client.port)))
+            .collect();
+        self.has_restricted = !self.turns.is_empty();
+        self.current = Some(clients);
+    }
+
+    /// Returns whether any query may have to be judged by the time of its arrival.
+    pub(crate) fn needs_arrival_times(&self) -> bool {
+        self.has_restricted || self.horizon.is_some() || !self.vacated.is_empty()
+    }
+
+    /// Returns the addresses of the clients whose lookups are, or may be, limited like a sandbox's; `None` while they are unknown.
+    pub(crate) fn sandboxes(&self) -> Option<Vec<IpAddr>> {
+        let all = self.current.as_ref()?.iter();
+        let sandboxes = all.filter(|(_, client)| match &client.restriction {
+            Restriction::None => false,
+            Restriction::Unknown => true,
+            Restriction::Rules(rules) => rules.limits_lookups(),
+        });
+        Some(sandboxes.map(|(address, _)| *address).collect())
+    }
+
+    pub(crate) fn admit(&self, sender: Sender) -> Admission {
+        let Some(clients) = &self.current else {
+            return Admission::Unknown;
+        };
+        match sender {
+            Sender::At(address, arrived) => {
+                let is_forgotten = self.horizon >= Some(arrived) && !clients.contains_key(&address);
+                if is_forgotten || self.vacated.get(&address) >= Some(&arrived) {
+                    return Admission::Ended;
+                }
+                // Containers that are not attached have no rules.
+                self.admit_port(address).unwrap_or(Admission::Unrestricted)
+            }
+            Sender::Inside(address, started) => {
+                if let Some(admission) = address.and_then(|address| self.admit_port(address)) {
+                    return admission;
+                }
+                let vacated = match address {
+                    Some(address) => self.vacated.get(&address),
+                    None => self.vacated.values().max(),
+                };
+                // The container is attached, so its port is yet to be reported, or has been deleted.
+                if self.has_restricted || vacated >= Some(&started) {
+                    Admission::Unknown
+                } else {
+                    Admission::Unrestricted
+                }
+            }
+        }
+    }
+
+    /// Returns `None` if no port has the address.
+    fn admit_port(&self, address: IpAddr) -> Option<Admission> {
+        let client = self.current.as_ref()?.get(&address)?;
+        Some(match &client.restriction {
+            Restriction::None => Admission::Unrestricted,
+            Restriction::Unknown => Admission::Unknown,
+            Restriction::Rules(rules) => Admission::Restricted(Restricted {
+                address,
+                rules: Arc::clone(rules),
+                synonym: None,
+                turn: self.turns.get(&client.port).cloned().unwrap_or_default(),
+            }),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::time::Duration;
+
+    use weave_policy::domains::Client;
+
+    use super::*;
+
+    const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 18, 0, 2));
+    const OTHER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 0, 2));
+
+    fn clients(port: u32, restriction: Restriction) -> Clients {
+        [(ADDRESS, Client { port, restriction })].into()
+    }
+
+    fn with_rules(port: u32) -> Clients {
+        clients(port, Restriction::Rules(Arc::default()))
+    }
+
+    /// Returns three times in the future.
+    fn times() -> [Instant; 3] {
+        [10, 20, 30].map(|seconds| Instant::now() + Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn a_query_that_has_outlived_its_container_gets_the_rights_of_no_other() {
+        let [before, end, after] = times();
+        for successor in [Clients::new(), clients(2, Restriction::None), with_rules(2)] {
+            for predecessor in [with_rules(1), clients(1, Restriction::Unknown)] {
+                let mut table = Table::new(false);
+                table.set(predecessor, before);
+                table.set(successor.clone(), end);
+                let has_ended =
+                    |address, at| matches!(table.admit(Sender::At(address, at)), Admission::Ended);
+                assert!(has_ended(ADDRESS, before));
+                assert!(!has_ended(ADDRESS, after) && !has_ended(OTHER, before));
+            }
+        }
+    }
+
+    #[test]
+    fn a_query_that_has_waited_for_labels_is_answered() {
+        let [arrived, labelled, _] = times();
+        let mut table = Table::new(false);
+        table.set(clients(1, Restriction::Unknown), arrived);
+        let sender = Sender::At(ADDRESS, arrived);
+        assert!(matches!(table.admit(sender), Admission::Unknown));
+        table.set(clients(1, Restriction::None), labelled);
+        assert!(matches!(table.admit(sender), Admission::Unrestricted));
+    }
+
+    #[test]
+    fn queries_for_an_earlier_daemon_count_only_from_ports_that_still_exist() {
+        let earlier = Instant::now();
+        let [now, ..] = times();
+        let mut table = Table::new(true);
+        assert!(matches!(table.admit(Sender::At(OTHER, now)), Admission::Unknown));
+        table.set(clients(1, Restriction::None), now);
+        let admit = |address, arrived| table.admit(Sender::At(address, arrived));
+        assert!(matches!(admit(OTHER, earlier), Admission::Ended));
+        assert!(matches!(admit(OTHER, now), Admission::Unrestricted));
+        assert!(matches!(admit(ADDRESS, earlier), Admission::Unrestricted));
+    }
+
+    #[test]
+    fn the_last_sandbox_gains_nothing_by_losing_its_port() {
+        let [started, end, later] = times();
+        let mut table = Table::new(false);
+        table.set(with_rules(1), started);
+        table.set(Clients::new(), end);
+        for address in [Some(ADDRESS), None] {
+            let admit = |started| table.admit(Sender::Inside(address, started));
+            assert!(matches!(admit(started), Admission::Unknown));
+            assert!(matches!(admit(later), Admission::Unrestricted));
+        }
+    }
+}

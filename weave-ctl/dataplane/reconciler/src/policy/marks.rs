@@ -1,0 +1,60 @@
+//! Keeps [`Mark::Restricted`] on the ports to which enforced rules apply. It outlasts a container's weave interface, the daemon's
+//! files and the pins of the maps, so that losing any of these opens no port.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use weave_common::policy::Settings;
+use weave_linux::marks::Mark;
+use weave_linux::{NetError, Netlink};
+use weave_overlay::fastdp::loader::HostNat;
+use weave_overlay::policy::{Enforcer, pins};
+use weave_policy::compile::Tables;
+use weave_policy::world::World;
+
+/// Whether each port is known to have the mark, by interface index.
+#[derive(Default)]
+pub(super) struct Marks(BTreeMap<u32, bool>);
+
+impl Marks {
+    /// Follows a snapshot. A port with unknown labels keeps what it has.
+    pub(super) async fn update(&mut self, nl: &Netlink, world: &World) -> Result<(), NetError> {
+        self.0.retain(|ifindex, _| world.ports.contains_key(ifindex));
+        for (&ifindex, port) in &world.ports {
+            let is_restricted = world.restricts_port(ifindex);
+            if port.workload.is_none() || self.0.get(&ifindex) == Some(&is_restricted) {
+                continue;
+            }
+            let Some(link) = nl.link_by_index(ifindex).await? else {
+                continue;
+            };
+            match Mark::Restricted.set(nl, &link, is_restricted).await {
+                // The container has ended.
+                Err(error) if error.errno() == Some(libc::ENODEV) => {}
+                result => result?,
+            }
+            self.0.insert(ifindex, is_restricted);
+        }
+        Ok(())
+    }
+}
+
+/// Closes all ports until the first snapshot, if some have had rules whose maps are no longer pinned. New programs would
+/// otherwise find empty maps. Must precede the loading of any other program.
+pub(crate) async fn close_if_rules_are_lost(nl: &Netlink, bpf_dir: &Path) -> anyhow::Result<()> {
+    if pins::is_enabled(bpf_dir) {
+        return Ok(());
+    }
+    let links = nl.links().await?;
+    if !links.iter().any(|link| link.marks.contains(&Mark::Restricted)) {
+        return Ok(());
+    }
+    tracing::warn!(
+        "the maps of network policy are lost, so containers are cut off until their rules are written again"
+    );
+    let flags = Settings::ENABLED | Settings::ONLY_LABELS | Settings::CLOSE_UNKNOWN;
+    tokio::task::block_in_place(|| {
+        let mut enforcer = Enforcer::load(bpf_dir, HostNat::Off)?;
+        enforcer.set_rules(&World::default(), &Tables::default(), flags)
+    })
+}
