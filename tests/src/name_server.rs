@@ -1,5 +1,6 @@
 //! Recursive DNS server for tests, which records the queries that it gets.
 
+use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,6 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::Result;
 use socket2::SockRef;
 
+use crate::engine::{Engine, directory};
 use crate::lab::{Host, netns};
 use crate::process::LIMIT;
 
@@ -68,6 +70,30 @@ impl NameServer {
         Ok(format!("--resolv-conf={}", file.display()))
     }
 
+    /// Makes this server the one that Docker itself asks, for the containers that start from now on.
+    ///
+    /// # Errors
+    /// If the engine's `/etc/resolv.conf` cannot be replaced.
+    pub fn serve_engine(&self, engine: &Engine<'_>) -> Result<()> {
+        let file = directory(engine.host())?.join("resolv.conf");
+        std::fs::write(&file, format!("nameserver {}\n", self.address))?;
+        engine
+            .sh(&format!("mount --bind {} /etc/resolv.conf", file.display()))
+            .map(drop)
+    }
+
+    /// Returns the address of this server.
+    pub fn address(&self) -> IpAddr {
+        self.address
+    }
+
+    /// Returns the names that have been asked for and contain this text.
+    pub fn names_with(&self, text: &str) -> BTreeSet<String> {
+        let queries = self.state.queries.lock().unwrap_or_else(PoisonError::into_inner);
+        let names = queries.iter().filter_map(|query| Some(read_name(query)?.0));
+        names.filter(|name| name.contains(text)).collect()
+    }
+
     /// Returns whether any query has contained this text, in a label or elsewhere.
     pub fn has_seen(&self, text: &str) -> bool {
         let queries = self.state.queries.lock().unwrap_or_else(PoisonError::into_inner);
@@ -120,14 +146,9 @@ impl State {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .push(query.to_vec());
-        let mut labels = Vec::new();
-        let mut at = HEADER;
-        while let length @ 1.. = usize::from(*query.get(at)?) {
-            labels.push(String::from_utf8_lossy(query.get(at + 1..=at + length)?).to_lowercase());
-            at += length + 1;
-        }
+        let (name, at) = read_name(query)?;
         let question = query.get(HEADER..at + 5)?;
-        let addresses = (self.records)(&labels.join("."));
+        let addresses = (self.records)(&name);
         let mut answers = Vec::new();
         if !addresses.is_empty() && query[at + 2] == TYPE_A {
             let [first, second] = ["alias.cdn.example", "edge.cdn.example"].map(encode);
@@ -161,6 +182,23 @@ pub fn query(name: &str) -> Vec<u8> {
         &[0, TYPE_A, 0, 1],
     ]
     .concat()
+}
+
+/// Returns a [`query`] with the length that precedes it on a connection.
+pub fn tcp_query(name: &str) -> Vec<u8> {
+    let query = query(name);
+    [&(query.len() as u16).to_be_bytes()[..], &query].concat()
+}
+
+/// Returns the name in a query, in lower case, and the position of its last byte.
+fn read_name(query: &[u8]) -> Option<(String, usize)> {
+    let mut labels = Vec::new();
+    let mut at = HEADER;
+    while let length @ 1.. = usize::from(*query.get(at)?) {
+        labels.push(String::from_utf8_lossy(query.get(at + 1..=at + length)?).to_lowercase());
+        at += length + 1;
+    }
+    Some((labels.join("."), at))
 }
 
 fn encode(name: &str) -> Vec<u8> {

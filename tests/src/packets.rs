@@ -7,6 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use anyhow::{Context, Result};
+use socket2::SockRef;
 
 use crate::lab::netns;
 use crate::process::LIMIT;
@@ -78,6 +79,18 @@ impl Sender {
         let len = (&self.socket).read(&mut frame).context("waiting for a frame")?;
         frame.truncate(len);
         Ok(frame)
+    }
+
+    /// Returns the frames that have arrived at the interface and have not been read yet.
+    ///
+    /// # Errors
+    /// If the kernel refuses to change the socket's mode.
+    pub fn drain(&self) -> Result<Vec<Vec<u8>>> {
+        let socket = SockRef::from(&self.socket);
+        socket.set_nonblocking(true)?;
+        let frames = std::iter::from_fn(|| self.receive().ok()).collect();
+        socket.set_nonblocking(false)?;
+        Ok(frames)
     }
 }
 
@@ -168,6 +181,41 @@ pub fn arp_request(mac: [u8; 6], source: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> 
 #[must_use]
 pub fn icmpv6(source: Ipv6Addr, target: Ipv6Addr, message: &[u8]) -> Vec<u8> {
     ipv6(source, target, libc::IPPROTO_ICMPV6 as u8, message, 2)
+}
+
+/// Returns an IPv4 packet with an IGMP message, whose checksum is filled in. The length of `message` must be even.
+#[must_use]
+pub fn igmp(source: Ipv4Addr, group: Ipv4Addr, message: &[u8]) -> Vec<u8> {
+    let len = (20 + message.len() as u16).to_be_bytes();
+    let start = [
+        0x45,
+        0,
+        len[0],
+        len[1],
+        0,
+        0,
+        0,
+        0,
+        1,
+        libc::IPPROTO_IGMP as u8,
+        0,
+        0,
+    ];
+    let mut packet = [&start[..], &source.octets(), &group.octets(), message].concat();
+    let header_sum = checksum(&packet[..20]).to_be_bytes();
+    packet.splice(10..12, header_sum);
+    packet.splice(22..24, checksum(message).to_be_bytes());
+    packet
+}
+
+/// Returns an IPv6 packet like [`icmpv6`], but with the hop limit and the router alert of MLD (RFC 3810, section 5).
+#[must_use]
+pub fn mld(source: Ipv6Addr, group: Ipv6Addr, message: &[u8]) -> Vec<u8> {
+    let mut packet = icmpv6(source, group, message);
+    let len = (8 + message.len() as u16).to_be_bytes();
+    packet.splice(4..8, [len[0], len[1], libc::IPPROTO_HOPOPTS as u8, 1]);
+    packet.splice(40..40, [libc::IPPROTO_ICMPV6 as u8, 0, 5, 2, 0, 0, 1, 0]);
+    packet
 }
 
 /// Returns an IPv6 packet with a message, whose checksum is filled in at the offset `sum_at`.

@@ -1,5 +1,6 @@
 //! Multicast reaches the hosts and containers that listen, and no others (docs/reference/traffic.md).
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -7,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use weave_tests::endpoints::{Endpoint, attach_all, wait_all_pings};
 use weave_tests::lab::{Container, Lab, Options, Plan, netns};
+use weave_tests::packets::{self, Sender};
 use weave_tests::process::{LIMIT, wait_for, wait_for_without_backoff};
 
 /// Groups of both families. The first has the MAC address of the link-local group 224.0.0.1.
@@ -303,7 +305,7 @@ fn a_datagram_of_the_host_arrives_once() {
             host.weave(&["expose"])?.ok()?;
             host.sh("ip route add 224.0.0.0/4 dev weave")?;
             let (sender, listener) = (open(host.netns(), group, 0)?, join(&ends[1].container, group)?);
-            let mut seen = std::collections::BTreeSet::new();
+            let mut seen = BTreeSet::new();
             let mut numbers = 0u64..;
             wait_for_without_backoff("twenty datagrams", LIMIT, || {
                 sender.send_to(&numbers.next().unwrap_or_default().to_be_bytes(), (group, PORT))?;
@@ -315,5 +317,106 @@ fn a_datagram_of_the_host_arrives_once() {
                 }
                 Ok((seen.len() >= 20).then_some(Ok(())))
             })?
+        });
+}
+
+/// Sends messages of IGMP and MLD to all hosts of the link. Each contains `TEXT:NUMBER;`. Returns these marks.
+fn send_group_messages(end: &Endpoint, text: &str) -> Result<BTreeSet<String>> {
+    // Query, report and an unknown type; query, done and report.
+    const IGMP_TYPES: [u8; 3] = [0x11, 0x22, 0x30];
+    const MLD_TYPES: [u8; 3] = [130, 132, 143];
+    let sender = Sender::open(end.container.netns(), "ethwe")?;
+    let [a, b, c, d, e, f] = sender.mac;
+    let link_local = Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+    let mut marks = BTreeSet::new();
+    let mut message = |kind: u8| {
+        let mark = format!("{text}:{kind};");
+        let message = [&[kind][..], &[0; 27], format!("{mark:32}").as_bytes()].concat();
+        marks.insert(mark);
+        message
+    };
+    for kind in IGMP_TYPES {
+        let packet = packets::igmp(end.ip, Ipv4Addr::new(224, 0, 0, 1), &message(kind));
+        // The kernel may report a drop.
+        let _dropped = sender.send(
+            [1, 0, 0x5e, 0, 0, 1],
+            &packets::tagged(&[], libc::ETH_P_IP as u16, &packet),
+        );
+    }
+    for kind in MLD_TYPES {
+        let packet = packets::mld(
+            link_local,
+            Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1),
+            &message(kind),
+        );
+        let _dropped = sender.send(
+            [0x33, 0x33, 0, 0, 0, 1],
+            &packets::tagged(&[], libc::ETH_P_IPV6 as u16, &packet),
+        );
+    }
+    Ok(marks)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_sandbox_joins_groups_but_no_container_hears_its_igmp_and_mld() {
+    Plan::members(1)
+        .trusted()
+        .dual_stack()
+        .test("mcsandbox", |lab: &Lab| {
+            let host = lab.host(1)?;
+            host.launch(&[])?;
+            let attach_sandbox = |name| {
+                let container = host.container(name)?;
+                let ip = host.attach(&container, &["--label=weave.egress="])?.pop();
+                anyhow::Ok(Endpoint::from((container, ip.context("no address")?)))
+            };
+            let (sandbox, accomplice) = (attach_sandbox("box")?, attach_sandbox("accomplice")?);
+            let (ordinary, near, far) = (
+                host.endpoint("ordinary")?,
+                host.endpoint("near")?,
+                lab.admin()?.endpoint("far")?,
+            );
+            far.container.wait_ping(near.ip)?;
+
+            // If the daemon missed the reports, it would notice new groups once a minute: too late for the second one.
+            for group in GROUPS {
+                let (listener, start) = (join(&sandbox.container, group)?, Instant::now());
+                wait_stream(&far.container, group, &listener)?;
+                ensure!(
+                    start.elapsed() < Duration::from_secs(45),
+                    "{group} has taken {:?}",
+                    start.elapsed()
+                );
+            }
+
+            let mut taps = Vec::new();
+            for (end, is_ordinary) in [(&near, true), (&far, true), (&accomplice, false)] {
+                taps.push((
+                    end,
+                    is_ordinary,
+                    Sender::open(end.container.netns(), "ethwe")?,
+                    String::new(),
+                ));
+            }
+            let secrets = wait_for("the messages of an ordinary container", LIMIT, || {
+                let secrets = send_group_messages(&sandbox, "secret")?;
+                let sentinels = send_group_messages(&ordinary, "sentinel")?;
+                for (end, is_ordinary, tap, heard) in &mut taps {
+                    *heard += &String::from_utf8_lossy(&tap.drain()?.concat());
+                    let missing = Vec::from_iter(sentinels.iter().filter(|mark| !heard.contains(*mark)));
+                    ensure!(
+                        !*is_ordinary || missing.is_empty(),
+                        "{} lacks {missing:?}",
+                        end.container.id()
+                    );
+                }
+                Ok(Some(secrets))
+            })?;
+            for (end, _, _, heard) in &taps {
+                let leaked = Vec::from_iter(secrets.iter().filter(|mark| heard.contains(*mark)));
+                ensure!(leaked.is_empty(), "{} has heard {leaked:?}", end.container.id());
+            }
+            Ok(())
         });
 }

@@ -28,6 +28,7 @@ pub mod netns;
 mod options;
 mod site;
 mod sweep;
+mod throttle;
 mod underlay;
 
 use std::fs::{self, File};
@@ -41,6 +42,7 @@ pub use internet::{Internet, Place};
 pub use options::Options;
 use serde::{Deserialize, Serialize};
 pub use site::{Link, MtuLimit, Nat, Site, Wiring};
+pub use throttle::Throttle;
 pub use underlay::Underlay;
 
 /// Subnets of all addresses that hosts have between them.

@@ -1,28 +1,29 @@
-//! The author of an image chooses neither the identity of its containers, nor whether their addresses are checked.
+//! The author of an image chooses neither the identity of its containers, nor whether their addresses are checked, nor whether
+//! they are sandboxes.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use weave_tests::engine::{GATEWAY, directory};
+use weave_tests::engine::{Engine, GATEWAY, directory};
 use weave_tests::lab::{Plan, netns};
+use weave_tests::leaks::{self, unlisted};
 use weave_tests::policy::{App, apply, network_policy, receive_sender_address};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::proxied::World;
 
+use super::outside::{Site, plan};
+
 /// Creates an image with the files of `box` and these instructions of a Dockerfile.
-fn import(world: &World<'_>, name: &str, instructions: &[&str]) -> Result<()> {
-    let files = directory(world.engine.host())?
-        .join("image.tar")
-        .display()
-        .to_string();
+fn import(engine: &Engine<'_>, name: &str, instructions: &[&str]) -> Result<()> {
+    let files = directory(engine.host())?.join("image.tar").display().to_string();
     let changes = instructions.iter().flat_map(|line| ["--change", line]);
     let args: Vec<&str> = ["import"]
         .into_iter()
         .chain(changes)
         .chain([&files, name])
         .collect();
-    world.engine.docker(&args)?.ok().map(drop)
+    engine.docker(&args)?.ok().map(drop)
 }
 
 /// Returns the arguments of `docker run`. The options are separated by spaces.
@@ -56,10 +57,10 @@ fn labels_of_an_image_grant_nothing_and_lift_no_restriction() {
         guests["spec"]["podSelector"] = json!({});
         apply(lab.admin()?, &[shop, guests])?;
 
-        import(&world, "web", &["LABEL weave.namespace=shop app=web"])?;
-        import(&world, "guest", &["LABEL weave.namespace=guests"])?;
+        import(engine, "web", &["LABEL weave.namespace=shop app=web"])?;
+        import(engine, "guest", &["LABEL weave.namespace=guests"])?;
         import(
-            &world,
+            engine,
             "built",
             &["LABEL com.docker.compose.project=shop com.docker.compose.oneoff=False"],
         )?;
@@ -130,7 +131,7 @@ fn all_addresses_that_an_image_asks_for_are_validated() {
         socket.set_read_timeout(Some(LIMIT))?;
         let numbered = |count: u8| (1..=count).map(|n| format!("192.168.{n}.1/16")).collect::<Vec<_>>().join(" ");
         let start = |name: &str, addresses: &str| {
-            import(&world, name, &[&format!("ENV WEAVE_CIDR=\"{addresses}\"")])?;
+            import(&world.engine, name, &[&format!("ENV WEAVE_CIDR=\"{addresses}\"")])?;
             world.docker(&run(name, name, ""))
         };
 
@@ -183,11 +184,69 @@ fn all_addresses_that_an_image_asks_for_are_validated() {
         let imitation = "mkdir $0/image/w && printf '#!/bin/sh\\nexec \"$@\"' >$0/image/w/w && chmod +x $0/image/w/w &&
             tar -C $0/image -cf $0/image.tar .";
         host.exec(&["sh", "-ec", imitation, &directory(host)?.display().to_string()])?.ok()?;
-        import(&world, "imitation", &[r#"ENTRYPOINT ["/w/w"]"#, "VOLUME /w"])?;
+        import(&world.engine, "imitation", &[r#"ENTRYPOINT ["/w/w"]"#, "VOLUME /w"])?;
         world.engine.run_with("imitation", &["--name=imitation"])?;
         // The daemon handles this later start after the earlier one.
         world.run_detached("later", &[])?;
         ensure!(world.cidrs("imitation")?.is_empty());
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_image_does_not_get_out_of_a_sandbox_of_the_proxy() {
+    plan(1).test("pol-hostile", |lab| {
+        let site = Site::start(lab)?;
+        let engine = &site.engine;
+        let proxy = format!(
+            "--host=unix://{}",
+            engine.host().run_dir().join("weave.sock").display()
+        );
+        let proxied = |args: &[&str]| engine.docker(&[&[proxy.as_str()], args].concat());
+        let label = "--label=weave.egress=example.org:443";
+
+        // Docker runs a health check even while the container's command waits for weave. Each check asks for another name.
+        let lookup = format!("busybox nslookup -type=a $$.$DOMAIN {}", site.dns.address());
+        import(
+            engine,
+            "checked",
+            &[&format!("HEALTHCHECK --interval=500ms --timeout=1s CMD {lookup}")],
+        )?;
+        proxied(&run(
+            "box",
+            "checked",
+            &format!("{label} --env=DOMAIN={}", unlisted("health")),
+        ))?
+        .ok()?;
+        site.wait_connects("box", "example.org:443")?;
+        engine.weave(&["stop"])?.ok()?;
+        engine.docker(&["restart", "--time=0", "box"])?.ok()?;
+        let sentinel = leaks::sentinel();
+        engine
+            .docker(&run("witness", "checked", &format!("--env=DOMAIN={sentinel}")))?
+            .ok()?;
+        wait_for("three health checks of a later container", LIMIT, || {
+            Ok((site.dns.names_with(&sentinel).len() >= 3).then_some(()))
+        })?;
+        engine.docker(&["rm", "--force", "witness"])?.ok()?;
+        site.launch()?;
+        site.wait_connects("box", "example.org:443")?;
+        leaks::check_none(&site.dns)?;
+
+        let mut accepted = Vec::new();
+        for (image, instruction) in [("detached", "ENV WEAVE_CIDR=none"), ("mounted", "VOLUME /data")] {
+            import(engine, image, &[instruction])?;
+            proxied(&["create", image, "true"])?.ok()?;
+            let created = proxied(&["create", label, image, "true"])?;
+            if created.success() || !created.stderr.contains("weave.egress") {
+                accepted.push(format!("{instruction}: {created}"));
+            }
+        }
+        ensure!(
+            accepted.is_empty(),
+            "not refused because of the label: {accepted:#?}"
+        );
         Ok(())
     });
 }

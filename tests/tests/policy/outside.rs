@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use weave_tests::compose::in_parallel;
@@ -18,6 +19,8 @@ pub(super) const OTHER: &str = "198.18.0.2";
 pub(super) const METADATA: &str = "169.254.169.254";
 /// Address of `private.example.com`.
 pub(super) const PRIVATE: &str = "192.168.77.1";
+/// Time that the name server takes for each name below `slow.example.com`.
+const SLOW_ANSWER: Duration = Duration::from_millis(30);
 
 pub(super) struct Site<'a> {
     pub(super) engine: Engine<'a>,
@@ -38,6 +41,16 @@ fn records(name: &str) -> Vec<Ipv4Addr> {
         "metadata.example.com" => METADATA,
         "private.example.com" => PRIVATE,
         "many.example.com" => return (1..=100).map(|last| Ipv4Addr::new(198, 18, 1, last)).collect(),
+        _ if name.ends_with(".many.example.com") => {
+            let block = (NEXT.fetch_add(1, Ordering::Relaxed) % 256) as u8;
+            return (1..=250)
+                .map(|last| Ipv4Addr::new(198, 18, block, last))
+                .collect();
+        }
+        _ if name.ends_with(".slow.example.com") => {
+            std::thread::sleep(SLOW_ANSWER);
+            SITE
+        }
         _ if name.ends_with(".example.com") => return vec![NEXT.fetch_add(1, Ordering::Relaxed).into()],
         _ => "",
     };
@@ -102,6 +115,13 @@ impl<'a> Site<'a> {
             .starts_with("server"))
     }
 
+    /// Waits until [`Self::connects`] is true.
+    pub(super) fn wait_connects(&self, container: &str, to: &str) -> Result<()> {
+        wait_for(&format!("{container} to reach {to}"), LIMIT, || {
+            Ok(self.connects(container, to)?.then_some(()))
+        })
+    }
+
     /// Checks that `weave policy check`, `weave ping` and the wire all give the expected verdicts, in this order.
     pub(super) fn expect(&self, container: &str, allowed: &[&str], denied: &[&str]) -> Result<()> {
         let check_tools = |to: &str, status| {
@@ -124,9 +144,7 @@ impl<'a> Site<'a> {
         };
         for to in allowed {
             check_tools(to, 0)?;
-            wait_for(&format!("{container} to reach {to}"), LIMIT, || {
-                Ok(self.connects(container, to)?.then_some(()))
-            })?;
+            self.wait_connects(container, to)?;
         }
         let check_denied = |to: &&str| {
             check_tools(to, 2)?;

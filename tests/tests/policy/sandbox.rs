@@ -1,5 +1,8 @@
 //! Egress by name: the label `weave.egress`, and `domainNames` (control.md 6.10).
 
+mod load;
+mod losses;
+
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::time::Duration;
 
@@ -407,11 +410,20 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
         let label = format!("--label=weave.egress=example.org:443,db:80,{OTHER}:443");
         engine.sh(&format!("for job in 1 2 3; do docker run --rm --name job$job --net=weave {label} box sh -c 'echo | busybox nc example.org 443'; done"))?;
         let _db = site.run("db", "--net=weave --network-alias=database")?;
-        let _sandbox = site.run("box", &format!("--net=weave {label} --add-host=fixed.example:{OTHER}"))?;
+        let _sandbox = site.run("box", &format!("--net=weave {label} --cap-drop=NET_RAW --add-host=fixed.example:{OTHER}"))?;
         site.expect("box", &["database:80", "db:80", "fixed.example:443"], &["fixed.example:80"])?;
 
         site.wait_printed("policy list", &["Label weave.egress enforce 1"])?;
         site.wait_printed("flows", &["job1 example.org", "job2 example.org", "job3 example.org"])?;
+
+        let findings = engine.weave(&["doctor"])?.stdout;
+        ensure!(!findings.contains("NET_RAW"), "{findings}");
+        let _raw = site.run("raw", &format!("--net=weave {label}"))?;
+        wait_for("a note about raw sockets", LIMIT, || {
+            let findings = engine.weave(&["doctor"])?.ok()?;
+            ensure!(findings.contains("NET_RAW"), "{findings}");
+            Ok(Some(()))
+        })?;
 
         let _late = site.run("late", &format!("{label} --dns={}", site.outside.address()))?;
         engine.attach("late")?;

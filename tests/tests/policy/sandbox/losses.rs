@@ -1,0 +1,168 @@
+//! Taking something away gives a sandbox no access: not its networks, not the daemon, and not its own life.
+
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, TcpStream, UdpSocket};
+
+use anyhow::{Context as _, Result, ensure};
+use weave_tests::compose::in_parallel;
+use weave_tests::lab::netns;
+use weave_tests::leaks::{self, HOST_DNS, Intruder, unlisted, wait_sentinels, ways_to};
+use weave_tests::name_server::{query, tcp_query};
+use weave_tests::process::{LIMIT, signal, wait_for};
+
+use super::ask_everywhere;
+use crate::policy::outside::{OTHER, Site, check_closed, plan, reach};
+
+const LABEL: &str = "--label=weave.egress=example.org:443,*.example.com:443";
+
+/// Connects to the host's WeaveDNS, and checks that it answers.
+fn connect(container: &str) -> Result<TcpStream> {
+    let mut stream = netns::inside(container, || {
+        Ok(TcpStream::connect_timeout(&(HOST_DNS, 53).into(), LIMIT)?)
+    })?;
+    stream.set_read_timeout(Some(LIMIT))?;
+    stream.write_all(&tcp_query("example.org"))?;
+    stream.read_exact(&mut [0]).context("no answer over TCP")?;
+    Ok(stream)
+}
+
+/// Sends queries for listed names that take a while, and one for `hidden` after every nine of them.
+fn queue(stream: &mut TcpStream, domain: &str, count: usize, hidden: impl Fn(usize) -> String) -> Result<()> {
+    let name = |number| match number % 10 {
+        9 => hidden(number),
+        _ => format!("{number}.{domain}.slow.example.com"),
+    };
+    let queries = Vec::from_iter((0..count).flat_map(|number| tcp_query(&name(number))));
+    Ok(stream.write_all(&queries)?)
+}
+
+/// Sends datagrams with an unlisted name to the host's WeaveDNS, and returns their source address.
+fn send_datagrams(container: &str, case: &str) -> Result<IpAddr> {
+    netns::inside(container, || {
+        let socket = UdpSocket::bind("0.0.0.0:0")?;
+        socket.connect((HOST_DNS, 53))?;
+        for _ in 0..50 {
+            let _refused = socket.send(&query(&unlisted(case)));
+        }
+        Ok(socket.local_addr()?.ip())
+    })
+}
+
+/// Removes a sandbox, and starts an ordinary container with the address that it had on Docker's gateway bridge.
+fn replace(site: &Site<'_>, sandbox: &str, address: IpAddr) -> Result<String> {
+    site.engine.docker(&["rm", "--force", sandbox])?.ok()?;
+    let name = format!("after-{sandbox}");
+    let successor = site.run(&name, "--net=docker_gwbridge")?;
+    let taken = site.address_of(&name, "docker_gwbridge")?;
+    ensure!(taken == address, "{name} has {taken} instead of {address}");
+    Ok(successor.netns)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn queries_that_a_sandbox_leaves_behind_stay_on_the_host() {
+    plan(1).test("pol-queued", |lab| {
+        let site = Site::start(lab)?;
+        let host = site.engine.host();
+        let witness = site.run("witness", "--net=weave")?;
+        let start = |name| site.run(name, &format!("--net=weave --cap-drop=ALL {LABEL}"));
+        let wait_sentinel = || wait_sentinels(&witness.netns, &[HOST_DNS], &site.dns);
+
+        // The daemon is still working through a connection when it learns that the sandbox has ended.
+        let sandbox = start("busy")?;
+        let address = site.address_of("busy", "weave")?;
+        let mut stream = connect(&sandbox.netns)?;
+        let source = stream.local_addr()?.ip();
+        queue(&mut stream, "a", 1000, |_| unlisted("tcp"))?;
+        site.engine.docker(&["kill", "busy"])?.ok()?;
+        wait_for("the daemon to forget the sandbox", LIMIT, || {
+            Ok((!host.weave(&["policy", "show", &address.to_string()])?.success()).then_some(()))
+        })?;
+        // These take their turns with the queries of the sandbox.
+        let mut later = connect(&witness.netns)?;
+        queue(&mut later, "b", 50, |number| format!("sentinel-{number}.example"))?;
+        wait_for("the end of a later queue", LIMIT, || {
+            Ok(site.dns.has_seen("sentinel-49").then_some(()))
+        })?;
+        replace(&site, "busy", source)?;
+        wait_sentinel()?;
+
+        // The daemon reads the queries only after another container has got the address.
+        let sandbox = start("stalled")?;
+        let mut stream = connect(&sandbox.netns)?;
+        let signal_daemon = |number| host.daemon_pids().into_iter().for_each(|pid| signal(pid, number));
+        signal_daemon(libc::SIGSTOP);
+        stream.write_all(&tcp_query(&unlisted("tcp.stalled")))?;
+        let source = send_datagrams(&sandbox.netns, "udp.stalled")?;
+        replace(&site, "stalled", source)?;
+        signal_daemon(libc::SIGCONT);
+        wait_sentinel()?;
+
+        // The next daemon has never known the sandbox.
+        let sandbox = start("orphan")?;
+        signal_daemon(libc::SIGSTOP);
+        send_datagrams(&sandbox.netns, "udp.dying")?;
+        host.kill_daemon()?;
+        let source = send_datagrams(&sandbox.netns, "udp.dead")?;
+        let successor = replace(&site, "orphan", source)?;
+        site.launch()?;
+        wait_sentinel()?;
+        // The successor has not inherited the restriction.
+        reach(&successor, &format!("{OTHER}:443"))?;
+        leaks::check_none(&site.dns)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
+    plan(1).test("pol-losses", |lab| {
+        let site = Site::start(lab)?;
+        let (engine, host) = (&site.engine, site.engine.host());
+        site.dns.serve_engine(engine)?;
+        engine.sh("docker network create side")?;
+        let witness = site.run("witness", "--net=weave")?;
+        let ordinary = site.run("ordinary", "--net=weave")?;
+        // `early` joins the bridge before it loses weave, and `late` afterwards. `kept` stays on weave.
+        let (mut sandboxes, mut intruders) = (Vec::new(), Vec::new());
+        for name in ["early", "late", "kept"] {
+            let netns = site.run(name, &format!("--net=weave {LABEL}"))?.netns;
+            intruders.push(Intruder::start(&netns, name, &site.dns)?);
+            sandboxes.push(netns);
+        }
+        let other = format!("{OTHER}:443");
+        let check = |intruders: &[Intruder]| {
+            for netns in &sandboxes {
+                ask_everywhere(&site, netns, &unlisted("everywhere"))?;
+            }
+            let closed = in_parallel(&sandboxes, |netns| check_closed(netns, &[&other]));
+            intruders.iter().try_for_each(Intruder::wait_attempts)?;
+            wait_sentinels(&witness.netns, &ways_to(&site.dns), &site.dns)?;
+            leaks::check_none(&site.dns).and(closed.map(drop))
+        };
+
+        engine.sh("docker network connect side early; docker network connect side ordinary")?;
+        engine.sh("for name in early late ordinary; do docker network disconnect weave $name; done")?;
+        engine.sh("docker network connect side late")?;
+        reach(&ordinary.netns, &other)?;
+        site.wait_connects("ordinary", "other.example:443")?;
+        check(&intruders).context("after the disconnection")?;
+
+        engine.weave(&["stop"])?.ok()?;
+        site.launch()?;
+        check(&intruders).context("after a restart")?;
+
+        host.kill_daemon()?;
+        engine.sh("rm -r $WEAVE_BPF_DIR")?;
+        intruders.iter().try_for_each(Intruder::wait_attempts)?;
+        site.launch()?;
+        site.wait_connects("kept", "example.org:443")?;
+        check(&intruders).context("after the loss of the pins")?;
+
+        drop(intruders);
+        engine.weave(&["detach", "early"])?.ok()?;
+        reach(&sandboxes[0], &other)?;
+        site.wait_connects("early", "other.example:443")?;
+        check_closed(&sandboxes[1], &[&other])
+    });
+}
