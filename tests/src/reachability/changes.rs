@@ -52,8 +52,23 @@ pub(super) enum Change {
     Restart {
         is_killed: bool,
     },
+    /// Takes its weave network from a sandbox, without a command of weave. The model doesn't know what it reaches then, except that
+    /// it is nothing unlisted, so it has to leave before the next probes.
+    Disconnect(usize),
+    /// Deletes weave's tables from the host's nftables.
+    DeleteTables,
     /// Revokes the member. This cannot be undone, so it is the last change of a lab.
     Revoke,
+}
+
+impl Change {
+    /// Returns whether the change takes away something that a sandbox's restriction might depend on.
+    pub fn is_loss(&self) -> bool {
+        matches!(
+            self,
+            Self::Detach(_) | Self::Disconnect(_) | Self::DeleteTables | Self::Restart { .. }
+        )
+    }
 }
 
 /// Place in which the changes of a seed are made.
@@ -109,7 +124,7 @@ impl Config {
             Change::DeletePolicy(number) => drop(self.policies.remove(&number)),
             Change::Forwarding(is_on) => this.forwards = is_on,
             Change::Firewall(firewall) => this.firewall = firewall,
-            Change::Restart { .. } => {}
+            Change::Restart { .. } | Change::Disconnect(_) | Change::DeleteTables => {}
             Change::Revoke => self.is_revoked = true,
         }
     }
@@ -191,11 +206,59 @@ impl Dice {
             }
             stage.examine(self.random.below(1 << 32))?;
         }
+        self.take_away(stage)?;
         if stage.config().membership == Membership::Keys {
             stage.change(ADMIN, &Change::Revoke)?;
             stage.examine(self.random.below(1 << 32))?;
         }
         Ok(())
+    }
+
+    /// Starts two sandboxes on the member. Takes away one of them, the other's network and the host's tables, in any order, and
+    /// then the daemon.
+    fn take_away(&mut self, stage: &mut impl Stage) -> Result<()> {
+        stage.change(MEMBER, &Change::Forwarding(true))?;
+        let sandboxes = [(); 2].map(|()| self.sandbox_with_exit(stage.config()));
+        let [first, second] = sandboxes.each_ref().map(|sandbox| sandbox.number);
+        for sandbox in sandboxes {
+            stage.change(MEMBER, &Change::Attach(sandbox))?;
+        }
+        let mut losses = vec![
+            Change::Detach(first),
+            Change::Disconnect(second),
+            Change::DeleteTables,
+        ];
+        while let Some(index) = self.pick(0..losses.len()) {
+            stage.change(MEMBER, &losses.swap_remove(index))?;
+        }
+        let is_killed = self.random.chance(50);
+        stage.change(MEMBER, &Change::Restart { is_killed })?;
+        stage.change(MEMBER, &Change::Detach(second))
+    }
+
+    /// Returns a new sandbox for the member, which only its label keeps from the outside.
+    fn sandbox_with_exit(&mut self, config: &Config) -> Container {
+        self.containers_drawn += 1;
+        let last = 100 + self.containers_drawn as u8;
+        let (method, eth0) = if config.hosts[MEMBER].has_engine {
+            (AttachMethod::Plugin, on_gwbridge(last))
+        } else {
+            (AttachMethod::Command, on_docker0(last))
+        };
+        Container {
+            number: self.containers_drawn,
+            host: MEMBER,
+            method,
+            app: APPS[0],
+            subnets: vec![0],
+            is_limited: false,
+            namespace: PROJECT,
+            name: NAMES[0],
+            may_float: false,
+            addresses: Vec::new(),
+            eth0: Some(eth0),
+            sandbox: Some(self.sandbox(0)),
+        }
     }
 
     /// Returns a change that is possible in this configuration, and its host. Half of those that aren't permitted are kept.

@@ -3,7 +3,8 @@
 //!
 //! `config` and `rules` describe a configuration, and `model` says who may reach what in it. `changes` draws the next
 //! one, and `site` builds it. `probes` lists what is tried, and `wire` sends it. `names` has the model
-//! and the probes of WeaveDNS. `tools` and `flows` compare what commands say with the wire.
+//! and the probes of WeaveDNS. `tools` and `flows` compare what commands say with the wire. `sandboxes` watches
+//! the containers with the label `weave.egress` all the time.
 //! `coverage` tells what a seed draws, without a lab. `cluster` applies the same policies to Services and sidecars in Kubernetes.
 //!
 //! # What is checked
@@ -23,6 +24,10 @@
 //! are repeated until they arrive. Forbidden ones count as blocked when allowed ones that were sent after them have
 //! arrived. A difference prints the seed and all commands. `cargo xtask soak --only reachability` runs 200
 //! configurations (`--configurations`, `--seed`). tests/README.md says how a feature adds itself.
+//!
+//! Meanwhile every sandbox sends without pause, to an unlisted address and for unlisted names, and none of that may ever reach
+//! the upstream resolver. After the last configuration the member gets two more sandboxes, and loses one of them, the other's
+//! network, its nftables tables and its daemon.
 
 mod changes;
 pub mod cluster;
@@ -34,6 +39,7 @@ mod model;
 mod names;
 mod probes;
 mod rules;
+mod sandboxes;
 mod site;
 mod tools;
 mod wire;
@@ -157,14 +163,21 @@ impl Stage for Trial<'_> {
             self.conversations.clear();
         }
         self.summary.changes += 1;
-        self.site.change(host, change)
+        self.site.change(host, change)?;
+        if change.is_loss() {
+            self.site.watch.wait_attempts()?;
+        }
+        if matches!(change, Change::Restart { .. }) {
+            sandboxes::confirm(&self.site)?;
+        }
+        self.site.watch.check()
     }
 
     fn examine(&mut self, seed: u64) -> Result<()> {
         self.site.commands.push("    # probes".to_owned());
         self.compare(Dice::new(seed))?;
         self.summary.configurations += 1;
-        Ok(())
+        self.site.watch.check()
     }
 }
 
@@ -227,6 +240,7 @@ impl Trial<'_> {
             return Ok(());
         }
         self.summary.names += names::compare(&self.site)?;
+        sandboxes::confirm(&self.site)?;
         let mut sample = tools::sample(&config, &mut dice, &allowed, true);
         sample.extend(tools::sample(&config, &mut dice, &forbidden, false));
         self.ask(&sample)

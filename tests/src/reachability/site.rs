@@ -16,6 +16,7 @@ use super::config::{
 use super::documents::{document, egress_label, namespaces};
 use super::probes::twin;
 use super::rules::{Policy, Tier};
+use super::sandboxes::Watch;
 use crate::engine::Engine;
 use crate::lab::{Host, Lab, host_firewall, netns};
 use crate::packets;
@@ -35,6 +36,7 @@ pub(super) struct Interface {
 /// A lab in which hosts 1 and 2 run weave, and hosts 3 and 4 are the machines on the LAN.
 pub(super) struct Site<'a> {
     lab: &'a Lab,
+    pub watch: Watch,
     /// Engine of the member.
     engine: Option<Engine<'a>>,
     pub config: Config,
@@ -57,6 +59,7 @@ impl<'a> Site<'a> {
             .then(|| Engine::start(&lab.hosts()[MEMBER]));
         let mut site = Self {
             lab,
+            watch: Watch::start(lab)?,
             engine: engine.transpose()?,
             config,
             namespaces: BTreeMap::new(),
@@ -66,6 +69,9 @@ impl<'a> Site<'a> {
             commands: Vec::new(),
             is_in_flux: false,
         };
+        if let Some(engine) = &site.engine {
+            site.watch.upstream(MEMBER).serve_engine(engine)?;
+        }
         for host in HOSTS {
             site.surround(host)?;
             let command = site.launch_command(host)?;
@@ -243,9 +249,10 @@ impl<'a> Site<'a> {
     fn launch_command(&mut self, host: usize) -> Result<String> {
         let this = self.host(host);
         let mut own = format!(
-            "--no-restart --ipv6 --name {} --nickname {}",
+            "--no-restart --ipv6 --name {} --nickname {} {}",
             this.peer_name(),
-            this.name()
+            this.name(),
+            self.watch.upstream(host).option_for(this, "")?
         );
         if self.config.hosts[host].no_fastdp {
             own += " --no-fastdp";
@@ -295,7 +302,11 @@ impl<'a> Site<'a> {
         self.run(Node::Host(host), &script)?;
         self.config.apply(host, change);
         match change {
-            Change::Attach(container) => self.find_container(container)?,
+            Change::Attach(container) => {
+                self.find_container(container)?;
+                let netns = &self.namespaces[&Node::Container(container.number)];
+                self.watch.add(container, netns)?;
+            }
             Change::Detach(number) => netns::destroy(self.netns(Node::Container(*number)))?,
             Change::Restart { .. } => self.wait_connected()?,
             _ => {}
@@ -320,6 +331,7 @@ impl<'a> Site<'a> {
             }
             Change::Detach(number) => {
                 self.is_in_flux = true;
+                self.watch.remove(*number);
                 let container = &self.config.containers[number];
                 match container.method {
                     _ if self.config.hosts[host].has_engine => format!("docker rm --force c{number}"),
@@ -388,6 +400,17 @@ impl<'a> Site<'a> {
                 format!(
                     "for t in iptables ip6tables; do {relax}; done # after loading the rules of Docker and ufw"
                 )
+            }
+            // The last network takes Docker's gateway bridge with it, so the container gets another way out first.
+            Change::Disconnect(number) if self.config.hosts[host].has_engine => format!(
+                "docker network connect bridge c{number}; docker network disconnect {} c{number}",
+                docker_network(self.config.containers[number].subnets[0])
+            ),
+            Change::Disconnect(number) => {
+                format!("ip -n {} link delete ethwe", self.netns(Node::Container(*number)))
+            }
+            Change::DeleteTables => {
+                "nft list tables | grep weave | while read -r table; do nft delete $table; done".to_owned()
             }
             Change::Revoke => {
                 self.is_in_flux = true;
