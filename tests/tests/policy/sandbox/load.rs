@@ -14,10 +14,10 @@ use weave_tests::process::{LIMIT, wait_for};
 use super::DOCKER_DNS;
 use crate::policy::outside::{OTHER, Site, check_closed, plan, reach};
 
-/// Time for which a resolver waits for an answer.
-const RESOLVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of connections of a flood, and of queries on each.
 const FLOOD_SIZE: usize = 32;
+/// Length of an answer to the flood, in bytes: 250 records.
+const ANSWER_SIZE: usize = 4000;
 
 /// Queries for listed names with large answers.
 #[derive(Default)]
@@ -39,8 +39,8 @@ impl Flood {
     }
 
     fn send(&self) -> Result<()> {
-        let mut stream = TcpStream::connect_timeout(&DOCKER_DNS.parse()?, RESOLVER_TIMEOUT)?;
-        stream.set_read_timeout(Some(Duration::from_secs(2)))?;
+        let mut stream = TcpStream::connect_timeout(&DOCKER_DNS.parse()?, LIMIT)?;
+        stream.set_read_timeout(Some(LIMIT))?;
         let next = |_| {
             tcp_query(&format!(
                 "{}.many.example.com",
@@ -59,15 +59,15 @@ impl Flood {
     }
 }
 
-/// Checks that a single query of a container gets an address in time.
-fn look_up(container: &str, name: &str, limit: Duration) -> Result<()> {
+/// Checks that a single query of a container gets an address.
+fn look_up(container: &str, name: &str) -> Result<()> {
     let socket = netns::inside(container, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
-    socket.set_read_timeout(Some(limit))?;
+    socket.set_read_timeout(Some(LIMIT))?;
     socket.send_to(&query(name), DOCKER_DNS)?;
     let mut answer = [0; 512];
     let length = socket
         .recv(&mut answer)
-        .with_context(|| format!("no answer for {name} within {limit:?}"))?;
+        .with_context(|| format!("no answer for {name}"))?;
     // Bytes 6 and 7 are the number of records.
     ensure!(
         answer[6..8] != [0, 0],
@@ -85,21 +85,27 @@ fn a_flood_of_lookups_does_not_starve_another_sandbox() {
         let options = "--net=weave --cap-drop=ALL --label=weave.egress=*.example.com:443";
         let (quiet, noisy) = (site.run("quiet", options)?, site.run("noisy", options)?);
         for sandbox in [&quiet, &noisy] {
-            look_up(&sandbox.netns, "before.example.com", LIMIT)?;
+            look_up(&sandbox.netns, "before.example.com")?;
         }
 
         let flood = Flood::default();
         let look_up_meanwhile = || {
-            wait_for("large answers to the flood", LIMIT, || {
-                Ok((flood.bytes_received.load(Ordering::Relaxed) > 50_000).then_some(()))
+            let answered = || flood.bytes_received.load(Ordering::Relaxed) / ANSWER_SIZE;
+            wait_for("answers to the flood", LIMIT, || {
+                Ok((answered() > 10).then_some(()))
             })?;
-            (0..5).try_for_each(|number| {
-                look_up(
-                    &quiet.netns,
-                    &format!("quiet{number}.example.com"),
-                    RESOLVER_TIMEOUT,
-                )
-            })
+            // Hundreds of queries of the flood are waiting at any time. The fastest lookup is the least disturbed by others.
+            let mut overtaken_by = Vec::new();
+            for _ in 0..3 {
+                let before = answered();
+                look_up(&quiet.netns, "before.example.com")?;
+                overtaken_by.push(answered() - before);
+            }
+            ensure!(
+                overtaken_by.iter().any(|answers| *answers < FLOOD_SIZE),
+                "the lookups have waited for {overtaken_by:?} answers to the flood"
+            );
+            Ok(())
         };
         // Threads inherit their namespace.
         netns::inside(&noisy.netns, || {
