@@ -380,6 +380,8 @@ impl Dice {
             }
             AttachMethod::Cni => None,
         };
+        // The proxy refuses a sandbox with WEAVE_CIDR on Docker's default bridge.
+        let may_be_sandbox = method != AttachMethod::Proxy || eth0.is_none();
         // A member with a scope mostly runs what it is meant to.
         let has_scope = host == MEMBER && config.scope.is_some();
         let namespace = if has_scope && self.random.chance(40) {
@@ -399,7 +401,11 @@ impl Dice {
             may_float: self.random.chance(30),
             addresses: Vec::new(),
             eth0,
-            sandbox: self.random.chance(20).then(|| self.sandbox(subnet)),
+            sandbox: self
+                .random
+                .chance(20)
+                .then(|| self.sandbox(subnet))
+                .filter(|_| may_be_sandbox),
         }))
     }
 

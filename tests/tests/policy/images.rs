@@ -206,46 +206,36 @@ fn an_image_does_not_get_out_of_a_sandbox_of_the_proxy() {
         let proxied = |args: &[&str]| engine.docker(&[&[proxy.as_str()], args].concat());
         let label = "--label=weave.egress=example.org:443";
 
-        // Docker runs a health check even while the container's command waits for weave. Each check asks for another name.
+        // Each of these has let an image run unattached, or before the wait helper.
         let lookup = format!("busybox nslookup -type=a $$.$DOMAIN {}", site.dns.address());
+        let check = format!("HEALTHCHECK --interval=500ms --timeout=1s CMD {lookup}");
         import(
             engine,
-            "checked",
-            &[&format!("HEALTHCHECK --interval=500ms --timeout=1s CMD {lookup}")],
+            "hostile",
+            &[&check, "ENV WEAVE_CIDR=none", "VOLUME /data"],
         )?;
-        proxied(&run(
-            "box",
-            "checked",
-            &format!("{label} --env=DOMAIN={}", unlisted("health")),
-        ))?
-        .ok()?;
+        let options = format!("{label} --env=DOMAIN={}", unlisted("health"));
+        proxied(&run("box", "hostile", &options))?.ok()?;
         site.wait_connects("box", "example.org:443")?;
         engine.weave(&["stop"])?.ok()?;
-        engine.docker(&["restart", "--time=0", "box"])?.ok()?;
+        let restarted = engine.docker(&["restart", "--time=0", "box"])?;
+        ensure!(!restarted.success(), "the sandbox starts without weave");
         let sentinel = leaks::sentinel();
         engine
-            .docker(&run("witness", "checked", &format!("--env=DOMAIN={sentinel}")))?
+            .docker(&run("witness", "hostile", &format!("--env=DOMAIN={sentinel}")))?
             .ok()?;
         wait_for("three health checks of a later container", LIMIT, || {
             Ok((site.dns.names_with(&sentinel).len() >= 3).then_some(()))
         })?;
         engine.docker(&["rm", "--force", "witness"])?.ok()?;
-        site.launch()?;
-        site.wait_connects("box", "example.org:443")?;
         leaks::check_none(&site.dns)?;
 
-        let mut accepted = Vec::new();
-        for (image, instruction) in [("detached", "ENV WEAVE_CIDR=none"), ("mounted", "VOLUME /data")] {
-            import(engine, image, &[instruction])?;
-            proxied(&["create", image, "true"])?.ok()?;
-            let created = proxied(&["create", label, image, "true"])?;
-            if created.success() || !created.stderr.contains("weave.egress") {
-                accepted.push(format!("{instruction}: {created}"));
-            }
-        }
+        site.launch()?;
+        import(engine, "garbled", &["ENV WEAVE_CIDR=\x1b[2J"])?;
+        let refused = proxied(&run("garbled", "garbled", ""))?;
         ensure!(
-            accepted.is_empty(),
-            "not refused because of the label: {accepted:#?}"
+            refused.stderr.contains("[2J") && !refused.stderr.contains('\x1b'),
+            "{refused}"
         );
         Ok(())
     });

@@ -4,10 +4,12 @@ use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpStream, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
 use weave_tests::compose::in_parallel;
 use weave_tests::lab::netns;
 use weave_tests::leaks::{self, HOST_DNS, Intruder, unlisted, wait_sentinels, ways_to};
 use weave_tests::name_server::{query, tcp_query};
+use weave_tests::policy::{apply, network_policy};
 use weave_tests::process::{LIMIT, signal, wait_for};
 
 use super::ask_everywhere;
@@ -126,7 +128,9 @@ fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
         // `early` joins the bridge before it loses weave, and `late` afterwards. `kept` stays on weave.
         let (mut sandboxes, mut intruders) = (Vec::new(), Vec::new());
         for name in ["early", "late", "kept"] {
-            let netns = site.run(name, &format!("--net=weave {LABEL}"))?.netns;
+            let netns = site
+                .run(name, &format!("--net=weave --restart=always {LABEL}"))?
+                .netns;
             intruders.push(Intruder::start(&netns, name, &site.dns)?);
             sandboxes.push(netns);
         }
@@ -147,6 +151,15 @@ fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
         reach(&ordinary.netns, &other)?;
         site.wait_connects("ordinary", "other.example:443")?;
         check(&intruders).context("after the disconnection")?;
+        site.wait_printed("doctor", &["early is cut off", "late is cut off"])?;
+        let policies = "docker inspect --format '{{.HostConfig.RestartPolicy.Name}}' early late kept";
+        wait_for("the end of restarts without weave", LIMIT, || {
+            Ok(engine
+                .sh(policies)?
+                .split_whitespace()
+                .eq(["no", "no", "always"])
+                .then_some(()))
+        })?;
 
         engine.weave(&["stop"])?.ok()?;
         site.launch()?;
@@ -163,6 +176,31 @@ fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
         engine.weave(&["detach", "early"])?.ok()?;
         reach(&sandboxes[0], &other)?;
         site.wait_connects("early", "other.example:443")?;
-        check_closed(&sandboxes[1], &[&other])
+        check_closed(&sandboxes[1], &[&other])?;
+        engine.weave(&["reset", "--force"])?.ok()?;
+        reach(&sandboxes[1], &other).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_policy_outlasts_the_last_weave_network_until_the_container_is_back() {
+    plan(1).test("pol-outlasts", |lab| {
+        let site = Site::start(lab)?;
+        let engine = &site.engine;
+        let other = format!("{OTHER}:443");
+        let subject = site.run("subject", "--net=weave --label=app=subject")?;
+        let witness = site.run("witness", "--net=weave")?;
+        let deny_all = json!({"policyTypes": ["Egress"]});
+        apply(lab.admin()?, &[network_policy("closed", "subject", deny_all)])?;
+        engine.sh("docker network create side; docker network disconnect weave subject")?;
+        site.wait_printed("doctor", &["subject is cut off"])?;
+        engine.sh("docker network connect side subject")?;
+        reach(&witness.netns, &other)?;
+        check_closed(&subject.netns, &[&other])?;
+
+        lab.admin()?.weave(&["policy", "delete", "closed"])?.ok()?;
+        engine.sh("docker network connect weave subject")?;
+        site.wait_connects("subject", "other.example:443")
     });
 }

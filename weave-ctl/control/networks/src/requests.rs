@@ -157,7 +157,10 @@ impl Requests {
         self.silent.retain(|_, until| now < *until);
         let mut messages = Vec::new();
         for (id, mut pending) in std::mem::take(&mut self.pending) {
-            if let Some(arbiter) = pending.search.take_overdue(now, |arbiter| patience(out, arbiter)) {
+            if let Some(arbiter) = pending
+                .search
+                .take_overdue(now, |arbiter| verdict_timeout(out, arbiter))
+            {
                 self.silent.insert(arbiter, now + SILENT_TIME);
             }
             let responds = |peer| peer == view.own || out.is_known(peer) && !self.silent.contains_key(&peer);
@@ -177,7 +180,7 @@ impl Requests {
 }
 
 /// Returns the time for which a host's verdict is waited for.
-fn patience(out: &dyn ChannelContext, arbiter: PeerName) -> Duration {
+fn verdict_timeout(out: &dyn ChannelContext, arbiter: PeerName) -> Duration {
     let is_weave_neighbour = || !out.is_weave_net(arbiter) && out.membership().neighbours.contains(&arbiter);
     if out.locked_keys().is_some() || is_weave_neighbour() {
         SLOW_ARBITER_TIMEOUT
@@ -315,10 +318,10 @@ impl Pending {
 
 impl Search {
     /// Ends a proposal that has timed out, and returns its arbiter.
-    fn take_overdue(&mut self, now: Now, patience: impl Fn(PeerName) -> Duration) -> Option<PeerName> {
+    fn take_overdue(&mut self, now: Now, verdict_timeout: impl Fn(PeerName) -> Duration) -> Option<PeerName> {
         let proposal = self
             .proposal
-            .take_if(|open| now >= open.since + patience(open.arbiter))?;
+            .take_if(|open| now >= open.since + verdict_timeout(open.arbiter))?;
         self.prefers_own = true;
         Some(proposal.arbiter)
     }

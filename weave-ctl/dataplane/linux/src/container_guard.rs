@@ -9,9 +9,10 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
+use crate::firewall::nft;
 use crate::nfnetlink::kernel::{self, EQUAL, NOT_EQUAL};
 use crate::nfnetlink::{self, compare, discard, expression, load, message, nested, number, numbers, text};
-use crate::{NetError, Netlink, Netns, bridge, namespaces, plugin_pair, secondary};
+use crate::{NetError, Netlink, Netns, namespaces, plugin_pair, secondary};
 
 const TABLE: &str = "weave-guard";
 const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -136,19 +137,33 @@ pub async fn remove(ns: &Netns) -> Result<(), NetError> {
     crate::link::ignore_errno(removed, libc::ENOENT)
 }
 
-/// Removes the tables of all attached containers of a host.
+/// Returns whether a container is known to have the table.
+pub async fn exists(ns: &Netns) -> bool {
+    nft::has_table(ns, "inet", TABLE).await
+}
+
+/// Returns whether a container still has the table although it has lost its last weave interface, and so is cut off.
+///
+/// # Errors
+/// If the kernel does not list the devices.
+pub async fn is_left_behind(nl: &Netlink, ns: &Netns) -> Result<bool, NetError> {
+    // Each container that was ever attached has an ID.
+    match nl.nsid_of(ns).await? {
+        Some(nsid) if exists(ns).await => Ok(secondary::interfaces(nl, nsid).await?.is_none()),
+        _ => Ok(false),
+    }
+}
+
+/// Removes the tables of all containers that are, or have been, attached to a host.
 ///
 /// # Errors
 /// If the kernel refuses.
 pub async fn remove_all(nl: &Netlink) -> Result<(), NetError> {
-    let mut ports = nl.links().await?;
-    ports.retain(|link| bridge::is_port(&link.name) || secondary::is_secondary(link));
-    if ports.is_empty() {
-        return Ok(());
-    }
     let containers = namespaces::by_nsid(nl).await;
-    for nsid in BTreeSet::from_iter(ports.iter().map(|port| port.peer_nsid)) {
-        if let Some(container) = containers.open(nsid).await {
+    for nsid in containers.ids() {
+        if let Some(container) = containers.open(Some(nsid)).await
+            && exists(&container.ns).await
+        {
             remove(&container.ns).await?;
         }
     }

@@ -170,6 +170,12 @@ impl<'a> ByNsid<'a> {
         Self { nl, known }
     }
 
+    /// Returns the IDs of all containers.
+    #[must_use]
+    pub fn ids(&self) -> Vec<i32> {
+        self.known.keys().copied().collect()
+    }
+
     /// Opens the container with this ID; `None` if there is none, or if it has ended.
     pub async fn open(&self, nsid: Option<i32>) -> Option<Container> {
         // A new namespace may have taken the name and the inode number since the listing.

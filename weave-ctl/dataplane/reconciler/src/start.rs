@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use anyhow::Context as _;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use weave_linux::firewall::mesh_ports;
@@ -123,7 +124,9 @@ impl Guarded {
             tracing::warn!(error = %problem, "containers get no IPv6 addresses");
             config.ipv6 = None;
         }
-        crate::policy::close_if_rules_are_lost(nl, &config.paths.bpf_dir).await?;
+        crate::policy::close_if_rules_are_lost(nl, &config.paths.bpf_dir)
+            .await
+            .context("cannot keep the containers with network policy closed")?;
         let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
         // The mark tells a launch that finds none of weave's files whether this host has a password.
         let marked = async {

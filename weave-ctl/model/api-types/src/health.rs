@@ -167,6 +167,8 @@ pub enum Notice {
     NotAttached(String),
     /// The container with this name has the label `weave.egress`, but does not start on weave.
     LabelIgnored(String),
+    /// The container with this name has had rules, and has lost its last weave interface.
+    CutOff(String),
     /// The sandbox with this name has the capability `NET_RAW`.
     RawSockets(String),
     /// Docker's network `weave` is missing, or not as the options say.

@@ -61,7 +61,7 @@ fn missing_grants(cluster: &Cluster) -> Option<Finding> {
         Code::NoGrant,
         format!("other hosts {verb} {}", list(&Vec::from_iter(what))),
     )
-    .why("a member may use only its own addresses, names without dots, and the projects of its scope");
+    .why("a member may use only its own addresses, names without dots, and the projects of its scope; an admin can name any address with 'weave dns-add'");
     Some(commands.into_iter().fold(finding, |finding, command| {
         finding.run(format!("on an admin: {command}"))
     }))

@@ -120,6 +120,10 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::LabelIgnored(name) => Finding::problem(Code::ContainerNotAttached, format!("the label weave.egress of {name} has no effect when the container starts"))
             .why("weave restricts only attached containers, so after each start this one can connect to anything until it is attached")
             .run("create it again with --net=weave"),
+        Notice::CutOff(name) => Finding::warning(Code::ContainerNotAttached, format!("{name} is cut off on all its networks"))
+            .why("it has left its last weave network, which does not end a sandbox or a network policy")
+            .run(format!("to apply its rules again: docker network connect weave {name}"))
+            .run(format!("to end them: weave detach {name}")),
         Notice::RawSockets(name) => Finding::note(Code::RawSockets, format!("the sandbox {name} has the capability NET_RAW"))
             .why("with raw sockets it can signal to its neighbours, and send packets through an interface that Docker has just added")
             .run("create it again with --cap-drop=NET_RAW"),

@@ -58,6 +58,8 @@ pub struct DockerContainer {
     pub(crate) dns: Vec<String>,
     /// Value of `--network`.
     pub network_mode: String,
+    /// Whether Docker may restart the container when it exits.
+    pub has_restart_policy: bool,
     /// Environment variables, as `NAME=VALUE`.
     pub env: Vec<String>,
     /// Program and first arguments; the command follows them.
@@ -225,8 +227,15 @@ struct HostConfig {
     extra_hosts: Option<Vec<String>>,
     dns: Option<Vec<String>>,
     network_mode: Option<String>,
+    restart_policy: Option<RestartPolicy>,
     port_bindings: Option<PortMap>,
     publish_all_ports: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct RestartPolicy {
+    name: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -340,6 +349,10 @@ impl From<InspectResponse> for DockerContainer {
             extra_hosts: wire.host_config.extra_hosts.unwrap_or_default(),
             dns: wire.host_config.dns.unwrap_or_default(),
             network_mode: wire.host_config.network_mode.unwrap_or_default(),
+            has_restart_policy: wire
+                .host_config
+                .restart_policy
+                .is_some_and(|policy| !matches!(policy.name.as_str(), "" | "no")),
             env: wire.config.env.unwrap_or_default(),
             entrypoint: match wire.config.entrypoint {
                 Some(StringOrList::Several(args)) => args,

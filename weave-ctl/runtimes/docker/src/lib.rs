@@ -24,3 +24,12 @@ mod watcher;
 pub use client::{DEFAULT_HOST, DockerError, copy_into, has_container};
 pub use inspect::DockerContainer;
 pub use lookup::{get_from_default_host, has_ended};
+
+/// Returns the text of an error that Docker's client will print as it is. An image chooses parts of some.
+fn printable(error: &impl std::fmt::Display) -> String {
+    let text = error.to_string();
+    let lines = text
+        .split('\n')
+        .map(|line| weave_mesh::sanitize::printable(line.as_bytes()));
+    Vec::from_iter(lines).join("\n")
+}

@@ -92,6 +92,19 @@ pub(crate) async fn kill(host: &str, id: &str) -> Result<(), NetError> {
     killed.map_err(|failure| inspect_error(host, id, failure))
 }
 
+/// Sets the restart policy of a container to `no`.
+pub(crate) async fn disable_restarts(host: &str, id: &str) -> Result<(), NetError> {
+    let update = serde_json::json!({"RestartPolicy": {"Name": "no"}});
+    let updated = client::send(
+        host,
+        Method::POST,
+        &format!("/containers/{id}/update"),
+        Some(&update),
+    )
+    .await;
+    updated.map_err(|failure| inspect_error(host, id, failure))
+}
+
 /// Inspects a container and its image. An image that the engine does not describe, for example a deleted one, stays
 /// unknown.
 pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContainer, DockerError> {

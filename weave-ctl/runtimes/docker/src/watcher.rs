@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify, Semaphore, watch};
+use weave_api_types::Notice;
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Slot, Wanted, qualify};
-use weave_linux::container::Container;
-use weave_linux::{NetError, plugin_pair};
+use weave_linux::container::{Container, may_use_raw_sockets};
+use weave_linux::{NetError, container_guard, plugin_pair};
 use weave_names::containers::{self, Asker};
 use weave_node::{ContainerLife, RequestError};
 
@@ -58,6 +59,8 @@ pub(crate) struct Watcher {
     permits: Semaphore,
     /// Containers to try again.
     failed: Mutex<BTreeSet<String>>,
+    /// Containers that have had rules, and have lost their last weave interface.
+    cut_off: Mutex<BTreeSet<String>>,
     /// Containers that run.
     running: Mutex<BTreeSet<String>>,
     /// Containers of Docker's first list that WeaveDNS does not know yet; `None` before that list.
@@ -94,6 +97,7 @@ impl Watcher {
             network_removed: Notify::new(),
             permits: Semaphore::new(MAX_CONCURRENT),
             failed: Mutex::default(),
+            cut_off: Mutex::default(),
             running: Mutex::default(),
             undescribed: watch::Sender::default(),
         }
@@ -112,6 +116,10 @@ impl Watcher {
                 tokio::time::sleep(delay).await;
                 let failed = std::mem::take(&mut *self.failed.lock().await);
                 for id in &failed {
+                    self.tracker.ask(id);
+                }
+                // Docker has no event for `weave detach`.
+                for id in self.cut_off.lock().await.iter() {
                     self.tracker.ask(id);
                 }
                 for id in self.known.signalled_long_ago().await {
@@ -282,6 +290,7 @@ impl Watcher {
     /// Forgets what belongs to one run of a container.
     async fn on_end(&self, id: &str) {
         self.set_client(id, None);
+        self.cut_off.lock().await.remove(id);
         crate::notices::set(&sandbox_key(id), None);
         self.container_dns.leave(&sandbox_key(id)).await;
     }
@@ -312,7 +321,7 @@ impl Watcher {
                 "Docker is unreachable"
             ),
             Err(problem) => {
-                let notice = weave_api_types::Notice::DockerNetwork(problem.to_string());
+                let notice = Notice::DockerNetwork(problem.to_string());
                 if !crate::notices::all().contains(&notice) {
                     tracing::warn!(error = %problem, "Docker's network does not match the options");
                 }
@@ -357,7 +366,7 @@ impl Watcher {
                     "cannot attach container, trying again later"
                 );
                 let text = format!("cannot attach container {id:.12}: {failure}");
-                crate::notices::set(id, Some(weave_api_types::Notice::NotAttached(text)));
+                crate::notices::set(id, Some(Notice::NotAttached(text)));
                 self.failed.lock().await.insert(id.clone());
             }
         }
@@ -389,7 +398,6 @@ impl Watcher {
         let gateway_port = format!("gwbridge:{id}");
         crate::notices::set(&gateway_port, None);
         let label = sandbox_key(id);
-        crate::notices::set(&label, None);
         match &found {
             Some(found) if found.running => self.known.update(found).await,
             Some(_) => {}
@@ -416,12 +424,6 @@ impl Watcher {
         self.set_client(id, Some(found.as_client(is_ours)));
         let is_sandbox = found.labels.contains_key(weave_policy::sandbox::LABEL);
         let is_sandbox_without_plugin = is_sandbox && ours.is_empty();
-        let name = found.name.clone();
-        if is_sandbox_without_plugin && found.network_mode != "none" && !found.waits_for_weave() {
-            crate::notices::set(&label, Some(weave_api_types::Notice::LabelIgnored(name)));
-        } else if is_sandbox && found.pid.is_some_and(weave_linux::container::may_use_raw_sockets) {
-            crate::notices::set(&label, Some(weave_api_types::Notice::RawSockets(name)));
-        }
         let opened = match found.open(id) {
             Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {
                 tracing::debug!(%error, "skipping container");
@@ -429,6 +431,13 @@ impl Watcher {
             }
             opened => opened.map_err(Error::from)?,
         };
+        let is_cut_off = ours.is_empty() && self.follow_cut_off(&found, &opened).await?;
+        if is_cut_off {
+            self.cut_off.lock().await.insert(id.clone());
+        } else {
+            self.cut_off.lock().await.remove(id);
+        }
+        crate::notices::set(&label, rules_notice(&found, !ours.is_empty(), is_cut_off));
         let requested = || found.requested_addresses(self.proxy.default_ipalloc);
         let requested = found.waits_for_weave().then(requested).transpose();
         if let Err(why) = &requested {
@@ -465,11 +474,26 @@ impl Watcher {
             // Neither a silent engine nor the end of the container closes the port.
             if error.errno().is_some_and(|errno| errno != libc::ENODEV) {
                 let text = format!("container {id:.12} has no outbound traffic or published ports: {error}");
-                crate::notices::set(&gateway_port, Some(weave_api_types::Notice::NotAttached(text)));
+                crate::notices::set(&gateway_port, Some(Notice::NotAttached(text)));
             }
             self.failed.lock().await.insert(id.clone());
         }
         result
+    }
+
+    /// Returns whether a container without an interface of the plugin is cut off, because it has had rules.
+    async fn follow_cut_off(&self, found: &DockerContainer, opened: &Container) -> Result<bool, Error> {
+        if !container_guard::is_left_behind(self.endpoints.netlink(), &opened.ns).await? {
+            return Ok(false);
+        }
+        let is_sandbox = found.labels.contains_key(weave_policy::sandbox::LABEL);
+        let has_other_network = found.endpoints.iter().any(|one| one.network != "none");
+        // By exiting, the sandbox would get a start on its other networks, without weave.
+        if is_sandbox && has_other_network && found.has_restart_policy && !found.waits_for_weave() {
+            lookup::disable_restarts(&self.docker, &found.id).await?;
+            tracing::warn!(container = %found.name, "a sandbox has left its last weave network, so Docker no longer restarts it");
+        }
+        Ok(true)
     }
 
     /// Attaches a container that asks for the addresses `requested`, or that was attached before.
@@ -591,6 +615,24 @@ impl Watcher {
                 Ok(())
             }
         }
+    }
+}
+
+/// Returns what `weave doctor` has to say about the rules of a running container.
+fn rules_notice(found: &DockerContainer, uses_plugin: bool, is_cut_off: bool) -> Option<Notice> {
+    let name = found.name.clone();
+    let starts_confined = uses_plugin || found.network_mode == "none" || found.waits_for_weave();
+    if is_cut_off {
+        Some(Notice::CutOff(name))
+    } else if !found.labels.contains_key(weave_policy::sandbox::LABEL) {
+        None
+    } else if !starts_confined {
+        Some(Notice::LabelIgnored(name))
+    } else {
+        found
+            .pid
+            .is_some_and(may_use_raw_sockets)
+            .then_some(Notice::RawSockets(name))
     }
 }
 

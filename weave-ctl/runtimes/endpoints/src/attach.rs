@@ -187,6 +187,13 @@ impl Slot {
             let result = async {
                 let attaching = Attaching::validate(self, &mut request.record, request.ns.take()).await?;
                 let attached = attaching.act(request, answer.closed()).await;
+                if let (Ok(attached), Some(ns)) = (&attached, &attaching.ns) {
+                    attaching
+                        .slot
+                        .state
+                        .remove_stale_guard(&attached.record, ns)
+                        .await;
+                }
                 // A stopping node answers no request. The next daemon goes on from the saved record.
                 if attached.is_err()
                     && let Err(error) = attaching.undo().await

@@ -2,10 +2,10 @@
 
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
-use weave_linux::{NetError, bridge, container_guard, secondary};
+use weave_linux::{NetError, Netns, bridge, container_guard, secondary};
 use weave_reconciler::PendingInterface;
 
-use crate::{Container, Endpoints, Error, State};
+use crate::{Container, Endpoints, Error, Record, State};
 
 impl Endpoints {
     /// Waits until network policy applies to all interfaces of the container behind a port, and to those that it is about to get.
@@ -46,10 +46,29 @@ impl State {
         for port in links.into_iter().filter(secondary::is_secondary) {
             self.control.host.release_secondary_port(port).await?;
         }
-        if let Err(error) = container_guard::remove(&ns).await {
-            tracing::warn!(%error, "interfaces that a container gets from now on may stay closed");
+        if container_guard::exists(&ns).await {
+            container_guard::remove(&ns).await?;
         }
         Ok(())
+    }
+
+    /// Removes the guard of a container that has just been attached again, if its rules have been deleted meanwhile.
+    pub(crate) async fn remove_stale_guard(&self, record: &Record, ns: &Netns) {
+        // A new rule is in force before its guard is written, so the guard is looked for first.
+        if !container_guard::exists(ns).await {
+            return;
+        }
+        let removed = async {
+            let port = self.nl.link(&record.port).await?;
+            let world = self.control.host.policy().enforced().borrow().clone();
+            if world.is_some_and(|world| !world.restricts_port(port.index)) {
+                container_guard::remove(ns).await?;
+            }
+            Ok::<_, NetError>(())
+        };
+        if let Err(error) = removed.await {
+            tracing::warn!(%error, "interfaces that a container gets from now on may stay closed");
+        }
     }
 
     /// Releases the secondary ports of containers that are detached, and have had no rules. One that has only lost its weave

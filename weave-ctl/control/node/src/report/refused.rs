@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_api_types::hosts::Refused;
+use weave_ipam::operations::EXPOSE;
 use weave_membership::roster::Host;
 use weave_names::authority::{Authority, Refusal};
 use weave_policy::workload::Workload;
@@ -115,6 +116,9 @@ impl<'a> Refusals<'a> {
         let tables = self.parts.names.iter();
         for (id, refusal) in tables.flat_map(|table| table.names().refused(self.authority, host.name)) {
             let name = id.hostname().trim_end_matches('.');
+            // A scope for the project `default` would let the host take the name of any container there.
+            let is_of_host = id.container() == EXPOSE && matches!(refusal, Refusal::Project(_));
+            let refusal = if is_of_host { Refusal::Never } else { refusal };
             let refused = self.add(host, format!("the name {name}"), &refusal, &[id.ip()]);
             refused.name = Some(name.to_owned());
         }

@@ -88,7 +88,12 @@ pub(crate) async fn lacks_table(ns: &Netns, family: &'static str, table: &'stati
     matches!(ns.run(move || is_missing(family, table)).await, Ok(Ok(true)))
 }
 
-/// Returns true if the calling thread's namespace certainly has no such table.
+/// Returns true if the namespace certainly has such a table.
+pub(crate) async fn has_table(ns: &Netns, family: &'static str, table: &'static str) -> bool {
+    matches!(ns.run(move || is_missing(family, table)).await, Ok(Ok(false)))
+}
+
+/// Returns whether the calling thread's namespace has no such table.
 fn is_missing(family: &str, table: &str) -> io::Result<bool> {
     const GET_TABLE: u16 = (libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_GETTABLE) as u16;
     const NFTA_TABLE_NAME: u16 = 1;
@@ -97,12 +102,14 @@ fn is_missing(family: &str, table: &str) -> io::Result<bool> {
         "ip6" => libc::NFPROTO_IPV6,
         "inet" => libc::NFPROTO_INET,
         "bridge" => libc::NFPROTO_BRIDGE,
-        _ => return Ok(false),
+        _ => return Err(ErrorKind::InvalidInput.into()),
     };
     let name = nfnetlink::text(NFTA_TABLE_NAME, table);
     let request = nfnetlink::message(GET_TABLE, NLM_F_ACK, family as u8, 0, &[name]);
-    let found = raw_netlink::exchange(&Socket::new(NETLINK_NETFILTER)?, &request, |_| {});
-    Ok(found.is_err_and(|error| error.raw_os_error() == Some(libc::ENOENT)))
+    match raw_netlink::exchange(&Socket::new(NETLINK_NETFILTER)?, &request, |_| {}) {
+        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(true),
+        found => found.map(|_| false),
+    }
 }
 
 /// Deletes a table, whether or not it exists.

@@ -56,11 +56,9 @@ impl Guards {
         interfaces: &BTreeMap<i32, Interfaces>,
     ) -> BTreeMap<u32, String> {
         let mut failed = BTreeMap::new();
-        // A sandbox that has lost all its ports keeps its guard, which closes the interfaces that it gets later.
+        // A container that has lost all its ports keeps its guard, which closes the interfaces that it gets later.
         let in_use = BTreeSet::from_iter(world.ports.values().filter_map(|port| port.netns_id));
-        let is_ordinary = |entry: &Option<Entry>| entry.as_ref().is_some_and(|entry| !entry.guard.is_sandbox);
-        self.0
-            .retain(|nsid, entry| in_use.contains(nsid) || is_ordinary(entry));
+        self.0.retain(|nsid, _| in_use.contains(nsid));
         let changes = self.changes(world, interfaces);
         if changes.is_empty() {
             return failed;

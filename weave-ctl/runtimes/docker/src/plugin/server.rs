@@ -112,7 +112,7 @@ pub fn router<B: Backend>(
                 ) {
                     plugin.backlog.add_refusal();
                 }
-                let why = refusal.to_string();
+                let why = crate::printable(&refusal);
                 tracing::warn!(error = why.trim_end(), path, "refused a request from Docker");
                 respond(StatusCode::INTERNAL_SERVER_ERROR, &json!({"Err": why}))
             }

@@ -32,7 +32,7 @@ pub(super) fn set_length(headers: &mut HeaderMap, length: usize) {
 
 /// Returns the proxy's own error response.
 pub(super) fn error_response(failure: &Failure) -> Response<AnyBody> {
-    let text = format!("{failure}\n");
+    let text = format!("{}\n", crate::printable(failure));
     let mut answer = Response::new(AnyBody::default());
     *answer.status_mut() = failure.status();
     let headers = answer.headers_mut();

@@ -1,16 +1,14 @@
 //! Rewrites requests that create a container to be attached (control.md 4.3, "create"). No I/O.
 
-use std::collections::BTreeMap;
-
 use serde::Deserialize;
-use serde_json::Value;
 use weave_policy::sandbox;
 
 use super::hostname::{add_nameserver, set_hostname};
 use super::object::Object;
-use super::rules::{NotAttached, is_attachable, requested_addresses, wants_dns};
+use super::rules::{NotAttached, VARIABLE, is_attachable, requested_addresses, wants_dns};
 use super::{Failure, Settings};
 use crate::inspect::{WAIT_MOUNT, WAIT_PROGRAM};
+use crate::plugin::network;
 
 /// Fields of the request that describe the container itself rather than its host configuration.
 const CONTAINER_FIELDS: [&str; 26] = [
@@ -52,19 +50,35 @@ pub(crate) struct Image {
     pub(crate) cmd: Option<Vec<String>>,
     /// Environment variables, as `NAME=VALUE`.
     pub(crate) env: Option<Vec<String>>,
-    /// Volumes, by their path in the container.
-    pub(crate) volumes: Option<BTreeMap<String, Value>>,
-    pub(crate) healthcheck: Option<Healthcheck>,
-    /// Program and arguments that run a `CMD-SHELL` health check.
-    pub(crate) shell: Option<Vec<String>>,
 }
 
-/// Relevant part of an image's health check.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Healthcheck {
-    /// `CMD`, `CMD-SHELL` or `NONE`, and the command.
-    test: Option<Vec<String>>,
+/// Returns whether the request is for a sandbox on Docker's default bridge. That interface is open until the container is
+/// attached, and an image has many ways to run before the wait helper: a health check, a volume, a symbolic link.
+pub(crate) fn is_sandbox_on_bridge(request: &Object) -> Result<bool, Failure> {
+    let mode = network_mode(request)?;
+    Ok(is_attachable(&mode) && mode != "none" && request.labels("Labels")?.contains_key(sandbox::LABEL))
+}
+
+/// Moves a container from Docker's default bridge to the network `weave`, where its rules precede its first process.
+pub(crate) fn move_to_weave(mut request: Object) -> Result<Object, Failure> {
+    let env = request.texts("Env")?;
+    let addresses = env.iter().find_map(|entry| entry.strip_prefix(VARIABLE));
+    if !matches!(addresses, None | Some("" | "net:default")) {
+        return Err(Failure::Unconfined("it has WEAVE_CIDR"));
+    }
+    let mut host_config = host_config(&request)?;
+    host_config.set("NetworkMode", &network::NAME)?;
+    request.set("HostConfig", &host_config)?;
+    let mut networking = request.object("NetworkingConfig")?.unwrap_or_default();
+    if let Some(endpoints) = networking.object("EndpointsConfig")? {
+        let mut moved = endpoints.without(&["default", "bridge"]);
+        if let Some(settings) = endpoints.object("default")?.or(endpoints.object("bridge")?) {
+            moved.set(network::NAME, &settings)?;
+        }
+        networking.set("EndpointsConfig", &moved)?;
+        request.set("NetworkingConfig", &networking)?;
+    }
+    Ok(request)
 }
 
 /// Returns why the request is forwarded unchanged, as far as the request alone decides that.
@@ -95,27 +109,8 @@ pub(crate) fn rewrite(
 ) -> Result<Option<Object>, Failure> {
     let mut env = request.texts("Env")?;
     env.extend(image.env.iter().flatten().cloned());
-    let mode = network_mode(&request)?;
-    // With the network mode `none`, the container has no interface until it is attached.
-    let is_confined = mode != "none" && request.labels("Labels")?.contains_key(sandbox::LABEL);
-    match requested_addresses(&mode, &env, settings.default_ipalloc) {
-        Ok(_) => {}
-        Err(NotAttached::Disabled) if is_confined => {
-            return Err(Failure::Unconfined("its image sets WEAVE_CIDR=none"));
-        }
-        Err(NotAttached::NotRequested) if is_confined => {
-            return Err(Failure::Unconfined(
-                "it has no WEAVE_CIDR, which --no-default-ipalloc requires",
-            ));
-        }
-        Err(_) => return Ok(None),
-    }
-    // Through a symbolic link, a volume can cover the wait helper with a program of the image.
-    if is_confined && image.volumes.iter().flatten().next().is_some() {
-        return Err(Failure::Unconfined("its image declares a volume"));
-    }
-    if is_confined {
-        delay_health_check(&mut request, image)?;
+    if requested_addresses(&network_mode(&request)?, &env, settings.default_ipalloc).is_err() {
+        return Ok(None);
     }
     prepend_wait_helper(&mut request, image)?;
     let mut host_config = host_config(&request)?;
@@ -165,33 +160,6 @@ fn prepend_wait_helper(request: &mut Object, image: &Image) -> Result<(), Failur
     Ok(())
 }
 
-/// Makes the health check wait for the attachment too. Docker starts it without the entrypoint.
-fn delay_health_check(request: &mut Object, image: &Image) -> Result<(), Failure> {
-    let mut check = request.object("Healthcheck")?.unwrap_or_default();
-    let mut test = check.texts("Test")?;
-    if test.is_empty() {
-        let of_image = image.healthcheck.clone().unwrap_or_default();
-        test = of_image.test.unwrap_or_default();
-    }
-    let command = match test.split_first() {
-        Some((kind, command)) if kind == "CMD" => command.to_vec(),
-        Some((kind, line)) if kind == "CMD-SHELL" => {
-            let shell = [
-                request.one_or_more("Shell")?,
-                image.shell.clone().unwrap_or_default(),
-            ];
-            let shell = shell.into_iter().find(|shell| !shell.is_empty());
-            let shell = shell.unwrap_or_else(|| vec!["/bin/sh".to_owned(), "-c".to_owned()]);
-            [&shell, line].concat()
-        }
-        _ => return Ok(()),
-    };
-    let prefix = ["CMD", WAIT_PROGRAM].map(str::to_owned);
-    check.set("Test", &[&prefix[..], &command].concat())?;
-    request.set("Healthcheck", &check)?;
-    Ok(())
-}
-
 /// Mounts a directory of the wait helper, in place of any other mount at the same path.
 pub(super) fn mount_wait_directory(
     host_config: &mut Object,
@@ -207,8 +175,6 @@ pub(super) fn mount_wait_directory(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use serde_json::json;
-
     use super::super::tests::settings;
     use super::*;
 
@@ -216,7 +182,7 @@ mod tests {
         Image {
             entrypoint: Some(vec!["imgentry".to_owned()]),
             cmd: Some(vec!["imgcmd".to_owned()]),
-            ..Image::default()
+            env: None,
         }
     }
 
@@ -270,7 +236,7 @@ mod tests {
         let only = |entrypoint: Option<&str>, cmd: Option<&str>| Image {
             entrypoint: entrypoint.map(|e| vec![e.to_owned()]),
             cmd: cmd.map(|c| vec![c.to_owned()]),
-            ..Image::default()
+            env: None,
         };
         for (sent, image, expected) in [
             (
@@ -348,35 +314,31 @@ mod tests {
     }
 
     #[test]
-    fn no_setting_of_an_image_runs_before_its_sandbox_is_attached() {
-        let rewritten = |image: Value| {
-            let request = Object::parse(br#"{"Cmd":["x"],"Labels":{"weave.egress":""}}"#);
-            let image = serde_json::from_value(image).unwrap();
-            let request = rewrite(request.unwrap().unwrap(), "", &image, &settings())?;
-            Ok::<_, Failure>(serde_json::to_value(request).unwrap())
+    fn a_sandbox_never_starts_on_the_default_bridge() {
+        let request = |fields: &str| {
+            let text = format!(r#"{{"Labels":{{"weave.egress":""}},{fields}}}"#);
+            Object::parse(text.as_bytes()).unwrap().unwrap()
         };
-        for image in [
-            json!({"Env": ["WEAVE_CIDR=none"]}),
-            json!({"Volumes": {"/v/v": {}}}),
+        for (mode, is_moved) in [
+            ("", true),
+            ("default", true),
+            ("bridge", true),
+            ("none", false),
+            ("back", false),
         ] {
-            assert!(matches!(rewritten(image), Err(Failure::Unconfined(_))));
+            let sent = request(&format!(r#""HostConfig":{{"NetworkMode":"{mode}"}}"#));
+            assert_eq!(is_sandbox_on_bridge(&sent).unwrap(), is_moved, "{mode}");
         }
-        for (image, expected) in [
-            (
-                json!({"Healthcheck": {"Test": ["CMD", "a", "b"]}}),
-                json!(["CMD", "/w/w", "a", "b"]),
-            ),
-            (
-                json!({"Healthcheck": {"Test": ["CMD-SHELL", "a b"]}}),
-                json!(["CMD", "/w/w", "/bin/sh", "-c", "a b"]),
-            ),
-            (
-                json!({"Healthcheck": {"Test": ["CMD-SHELL", "a"]}, "Shell": ["s"]}),
-                json!(["CMD", "/w/w", "s", "a"]),
-            ),
-            (json!({"Healthcheck": {"Test": ["NONE"]}}), Value::Null),
-        ] {
-            assert_eq!(rewritten(image).unwrap()["Healthcheck"]["Test"], expected);
+        let sent = request(r#""HostConfig":{},"NetworkingConfig":{"EndpointsConfig":{"default":{"A":1}}}"#);
+        let moved = serde_json::to_value(move_to_weave(sent).unwrap()).unwrap();
+        assert_eq!(moved["HostConfig"]["NetworkMode"], "weave");
+        assert_eq!(
+            moved["NetworkingConfig"]["EndpointsConfig"].to_string(),
+            r#"{"weave":{"A":1}}"#
+        );
+        for addresses in ["none", "10.2.0.1/24"] {
+            let refused = move_to_weave(request(&format!(r#""Env":["WEAVE_CIDR={addresses}"]"#)));
+            assert!(matches!(refused, Err(Failure::Unconfined(_))), "{addresses}");
         }
     }
 

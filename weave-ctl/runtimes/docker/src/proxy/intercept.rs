@@ -17,6 +17,7 @@ use super::{Failure, Proxy, Settings, exec, start};
 use crate::client::MAX_RESPONSE;
 use crate::http::read_body;
 use crate::notices;
+use crate::plugin::network;
 use crate::tracker::PendingStart;
 
 /// Maximum size of a request body that the proxy changes, in bytes.
@@ -66,6 +67,12 @@ impl Proxy {
         let name = parameter(request.uri().query().unwrap_or_default(), "name").unwrap_or_default();
         let mut passed_over = None;
         let ready = rewrite_body(request, async |body| {
+            if create::is_sandbox_on_bridge(&body)? {
+                if self.docker.has_weave_driver(network::NAME).await != Some(true) {
+                    return Err(Failure::Unconfined("Docker lacks the network weave"));
+                }
+                return create::move_to_weave(body).map(Some);
+            }
             if create::skip_reason(&body, self.settings.default_ipalloc)?.is_some() {
                 passed_over = create::passed_over(&body, self.settings.default_ipalloc);
                 return Ok(None);
@@ -77,7 +84,7 @@ impl Proxy {
         let Some(network) = passed_over else {
             return Ok((ready, AfterResponse::Nothing));
         };
-        if !self.docker.is_foreign_network(&network).await {
+        if self.docker.has_weave_driver(&network).await != Some(false) {
             // The user has followed the advice.
             notices::set("proxy", None);
             return Ok((ready, AfterResponse::Nothing));

@@ -121,7 +121,7 @@ pub(crate) enum Failure {
     NoCommand,
     /// Reason why the label `weave.egress` would not hold from the container's start.
     #[error(
-        "the proxy cannot apply the label weave.egress to this container, because {0}: create it with --net=weave"
+        "the proxy cannot apply the label weave.egress to this container, because {0}: give it a weave network with --net, or --net=none"
     )]
     Unconfined(&'static str),
     /// Field of the body with an unexpected type.

@@ -58,12 +58,11 @@ impl Engine {
         self.get(&path, Failure::NoContainer(id.to_owned())).await
     }
 
-    /// Returns whether a network is known to have another driver than those of weave.
-    pub(super) async fn is_foreign_network(&self, name: &str) -> bool {
+    /// Returns whether a network has one of weave's drivers; `None` if Docker does not describe it.
+    pub(super) async fn has_weave_driver(&self, name: &str) -> Option<bool> {
         let path = format!("/networks/{}", escape(name));
         let found: Result<serde_json::Value, _> = self.get(&path, Failure::Other(String::new())).await;
-        let is_foreign = |driver: &serde_json::Value| !driver.to_string().contains("weave");
-        found.is_ok_and(|network| network.get("Driver").is_some_and(is_foreign))
+        Some(found.ok()?.get("Driver")?.to_string().contains("weave"))
     }
 
     /// Inspects an image.
