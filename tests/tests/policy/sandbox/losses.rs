@@ -188,6 +188,7 @@ fn a_policy_outlasts_the_last_weave_network_until_the_container_is_back() {
     plan(1).test("pol-outlasts", |lab| {
         let site = Site::start(lab)?;
         let engine = &site.engine;
+        site.dns.serve_engine(engine)?;
         let other = format!("{OTHER}:443");
         let subject = site.run("subject", "--net=weave --label=app=subject")?;
         let witness = site.run("witness", "--net=weave")?;
@@ -201,6 +202,7 @@ fn a_policy_outlasts_the_last_weave_network_until_the_container_is_back() {
 
         lab.admin()?.weave(&["policy", "delete", "closed"])?.ok()?;
         engine.sh("docker network connect weave subject")?;
+        reach(&subject.netns, &other)?;
         site.wait_connects("subject", "other.example:443")
     });
 }
