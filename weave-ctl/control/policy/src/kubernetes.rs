@@ -159,12 +159,16 @@ impl Cluster {
             }
         }
         if self.has_synced() && !had_synced {
+            // An object that cannot be read stays in force in its earlier version, also if that is from the disk.
+            let is_unreadable = |key: &Key| self.problems.contains_key(key) && !self.staged.contains_key(key);
+            let kept = Vec::from_iter(self.objects.extract_if(.., |key, _| is_unreadable(key)));
             let all = self.objects.keys().chain(self.staged.keys());
             self.changes = all
                 .filter(|key| self.objects.get(key) != self.staged.get(key))
                 .cloned()
                 .collect();
             self.objects = std::mem::take(&mut self.staged);
+            self.objects.extend(kept);
         }
         problems
     }

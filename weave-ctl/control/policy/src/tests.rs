@@ -258,6 +258,20 @@ fn verdict(cluster: &Cluster, from: &str, to: &str, port: &str) -> ConnectionVer
 }
 
 #[test]
+fn a_policy_that_cannot_be_read_after_a_restart_keeps_its_saved_version() {
+    let (_, mut policy) = to_db();
+    let saved = cluster_with(&[to_db()]).take_changes();
+    let mut restored = Cluster::restore(saved.iter().flat_map(|(_, value)| value));
+    policy["spec"] = "unreadable".into();
+    for kind in Kind::ALL {
+        let objects = Vec::from_iter((kind == to_db().0).then(|| policy.clone()));
+        restored.update(Update::new(kind, &Change::ReplaceAll(objects)));
+    }
+    assert!(restored.has_synced());
+    assert_eq!(restored.documents().count(), 1);
+}
+
+#[test]
 fn a_check_follows_a_service_as_kube_proxy_does() {
     let endpoint = |ip, ready| json!({"addresses": [ip], "conditions": {"ready": ready}});
     let metadata = json!({"namespace": "y", "name": "db", "labels": {"kubernetes.io/service-name": "db"}});

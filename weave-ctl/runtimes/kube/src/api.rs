@@ -81,6 +81,15 @@ impl Api {
         }
     }
 
+    /// Returns whether the API server says that it has finished its start, and so knows all custom kinds.
+    pub(crate) async fn has_started(&self) -> bool {
+        let Ok(request) = Request::new("").get("readyz", &GetParams::default()) else {
+            return false;
+        };
+        let response = async { self.0.request_text(request).await.map(Value::String) };
+        with_timeout(response).await.is_ok()
+    }
+
     /// Returns the path of the ConfigMaps in the namespace of this pod.
     pub(crate) fn config_maps(&self) -> String {
         format!("/api/v1/namespaces/{}/configmaps", self.0.default_namespace())

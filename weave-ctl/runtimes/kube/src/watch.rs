@@ -145,7 +145,7 @@ impl Watch {
     }
 
     async fn list(&mut self) -> Result<Vec<Value>> {
-        let mut is_confirmed = !self.has_listed;
+        let mut is_confirmed = self.resource.optional && !self.has_listed && self.api.has_started().await;
         loop {
             for path in &self.resource.paths {
                 match self.api.list(path, &self.resource.fields).await {
@@ -159,8 +159,8 @@ impl Watch {
                 }
             }
             anyhow::ensure!(self.resource.optional, "the API server does not know this kind");
-            // A starting API server briefly answers 404 for custom kinds. After the first list, the kind therefore
-            // counts as missing only at the second 404, so that its objects are not dropped by mistake.
+            // A starting API server briefly answers 404 for custom kinds. So that no objects are dropped by mistake, a kind
+            // counts as missing only at the second 404, except in the first list of a server that has started.
             if is_confirmed {
                 return Ok(Vec::new());
             }
