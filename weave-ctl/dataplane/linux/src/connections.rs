@@ -53,7 +53,7 @@ pub fn abort(connections: &[Connection]) -> io::Result<()> {
 }
 
 /// Returns the number of TCP and UDP sockets and of tracked flows in the namespace of the calling thread, without listing them.
-/// What the kernel does not count is left out.
+/// A counter that this kernel lacks adds nothing.
 #[must_use]
 pub fn count() -> usize {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
