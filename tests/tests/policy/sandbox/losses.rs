@@ -206,3 +206,25 @@ fn a_policy_outlasts_the_last_weave_network_until_the_container_is_back() {
         site.wait_connects("subject", "other.example:443")
     });
 }
+
+#[test]
+#[ignore = "needs root"]
+fn a_sandbox_that_is_started_again_without_weave_is_cut_off() {
+    plan(1).test("pol-again", |lab| {
+        let site = Site::start(lab)?;
+        let engine = &site.engine;
+        let other = format!("{OTHER}:443");
+        site.run("box", &format!("--net=weave {LABEL}"))?;
+        site.wait_printed("doctor", &["sandbox box"])?;
+        engine.sh("docker network connect bridge box; docker kill box")?;
+        engine.sh("docker network disconnect weave box; docker start box")?;
+        site.wait_printed("doctor", &["box is cut off"])?;
+        ensure!(!site.connects("box", &other)?);
+
+        engine.weave(&["detach", "box"])?.ok()?;
+        site.wait_printed("doctor", &["weave.egress of box has no effect"])?;
+        engine.sh("docker kill box; docker start box")?;
+        site.wait_printed("doctor", &["weave.egress of box has no effect"])?;
+        site.wait_connects("box", &other)
+    });
+}

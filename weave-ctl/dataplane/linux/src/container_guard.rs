@@ -56,6 +56,13 @@ pub struct Guard {
 }
 
 impl Guard {
+    /// Closes all interfaces except weave's own.
+    pub const CLOSED: Self = Self {
+        interfaces: BTreeSet::new(),
+        is_sandbox: true,
+        limits_lookups: true,
+    };
+
     /// Creates or replaces the table, in one transaction.
     ///
     /// # Errors

@@ -40,6 +40,8 @@ struct Entry {
     /// Whether the container has the label `weave.egress`.
     is_sandbox: bool,
     pid: Option<u32>,
+    /// Main process of the latest run in which the container was a sandbox or cut off; `None` once that was lifted.
+    restricted_pid: Option<u32>,
     stop_signal: i32,
     /// In seconds.
     stop_timeout: u64,
@@ -60,6 +62,7 @@ impl Entry {
             image: found.image.clone().map(ImageConfig::without_other_variables),
             is_sandbox: found.labels.contains_key(weave_policy::sandbox::LABEL),
             pid: found.pid,
+            restricted_pid: earlier.and_then(|earlier| earlier.restricted_pid),
             stop_signal: found.stop_signal,
             stop_timeout: found.stop_timeout,
             signalled: same_run.and_then(|earlier| earlier.signalled),
@@ -141,6 +144,25 @@ impl Known {
         if entries.get(id) != Some(&entry) {
             self.save(id, Some(&entry)).await;
             entries.insert(id.clone(), entry);
+        }
+    }
+
+    /// Returns whether a container was restricted until the end of its previous run, and has not been looked at since.
+    pub(crate) async fn inherits_restriction(&self, found: &DockerContainer) -> bool {
+        let entries = self.entries.lock().await;
+        let restricted_pid = entries.get(&found.id).and_then(|entry| entry.restricted_pid);
+        restricted_pid.is_some() && restricted_pid != found.pid
+    }
+
+    /// Saves whether the current run of a container is restricted.
+    pub(crate) async fn set_restricted(&self, found: &DockerContainer, is_restricted: bool) {
+        let restricted_pid = if is_restricted { found.pid } else { None };
+        let mut entries = self.entries.lock().await;
+        if let Some(entry) = entries.get_mut(&found.id)
+            && entry.restricted_pid != restricted_pid
+        {
+            entry.restricted_pid = restricted_pid;
+            self.save(&found.id, Some(entry)).await;
         }
     }
 

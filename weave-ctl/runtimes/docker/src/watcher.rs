@@ -432,6 +432,8 @@ impl Watcher {
             opened => opened.map_err(Error::from)?,
         };
         let is_cut_off = ours.is_empty() && self.follow_cut_off(&found, &opened).await?;
+        let is_restricted = is_cut_off || is_sandbox && !ours.is_empty();
+        self.known.set_restricted(&found, is_restricted).await;
         if is_cut_off {
             self.cut_off.lock().await.insert(id.clone());
         } else {
@@ -483,6 +485,13 @@ impl Watcher {
 
     /// Returns whether a container without an interface of the plugin is cut off, because it has had rules.
     async fn follow_cut_off(&self, found: &DockerContainer, opened: &Container) -> Result<bool, Error> {
+        // Docker doesn't call weave when it starts a container that is only on other networks.
+        if self.known.inherits_restriction(found).await
+            && !found.waits_for_weave()
+            && self.endpoints.lock(&found.id).await.record().is_none()
+        {
+            container_guard::Guard::CLOSED.create(&opened.ns).await?;
+        }
         if !container_guard::is_left_behind(self.endpoints.netlink(), &opened.ns).await? {
             return Ok(false);
         }

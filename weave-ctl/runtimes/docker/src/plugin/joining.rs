@@ -53,15 +53,18 @@ pub(super) async fn admit(
             if start.is_sandbox() {
                 return confine(start, starts).await.map_err(unconfined);
             }
-            if start.container.has_rate() {
-                let labelled = label(&start).await;
-                labelled.map_err(|error| Refusal::Unlimited(format!("{error:#}")))?;
+            let has_rate = start.container.has_rate();
+            if !has_rate && !has_rules {
+                return Ok(());
+            }
+            let labelled = label(&start).await;
+            if has_rate && let Err(error) = &labelled {
+                return Err(Refusal::Unlimited(format!("{error:#}")));
             }
             if !has_rules {
                 return Ok(());
             }
             // A missing label is no reason to leave the other interfaces open.
-            let labelled = label(&start).await;
             starts.add(start).await.and(labelled)
         }
         Err(error) => match find_sandboxes(&known, docker).await {
