@@ -326,13 +326,14 @@ impl Trust {
         }
     }
 
-    /// Uses the token `id` for the host with this key. `now` is in Unix seconds.
+    /// Uses the token `id` for the host with this key. `now` is in Unix seconds, and `owners` are the peers in the address ring.
     pub(crate) fn redeem(
         &mut self,
         now: i64,
         key: PublicKey,
         id: Fingerprint,
         host: Applicant,
+        owners: &BTreeSet<PeerName>,
     ) -> Result<(), Refusal> {
         let ours = self.credentials().ok_or(Refusal::UnknownToken)?;
         let invitation = ours.invitations.iter().find(|one| one.id == id);
@@ -349,6 +350,9 @@ impl Trust {
             // Every host joins with a new key.
             () if ours.roster.hosts().contains_key(&key) => return Err(Refusal::Unacceptable),
             () if ours.roster.names().contains(&host.name) => return Err(Refusal::NameTaken),
+            () if owners.contains(&host.name) && !invitation.may_inherit(&ours.roster, host.name) => {
+                return Err(Refusal::NameOwnsAddresses);
+            }
             // Messages suggest commands with this name, which admins paste into a shell.
             () if host.nickname.starts_with('-') || !host.nickname.chars().all(is_plain) => {
                 return Err(Refusal::Nickname);

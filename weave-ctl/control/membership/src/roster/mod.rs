@@ -236,6 +236,10 @@ pub enum Refusal {
     )]
     NameTaken,
     #[error(
+        "a former host with this peer name still owns addresses: try again in a minute, or run 'weave rmpeer' for it on an admin"
+    )]
+    NameOwnsAddresses,
+    #[error(
         "this host's name has characters other than letters, digits, '-', '_' and '.': choose another with --nickname"
     )]
     Nickname,

@@ -403,3 +403,27 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_chosen_peer_name_brings_only_the_addresses_of_a_host_with_the_same_rights() {
+    let before = cluster();
+    let roster = plus(&before, &[&revoke(&before, 1, 2), &revoke(&before, 1, 3)]);
+    let inherits = |is_admin, project: Option<&str>| {
+        let invitation = Invitation {
+            id: Hex::hash_of(b"token"),
+            uses: 1,
+            expires: 0,
+            is_admin,
+            absence: None,
+            grants: Grants {
+                projects: project.map(str::to_owned).into_iter().collect(),
+                ..Grants::default()
+            },
+        };
+        // A former admin, a former member, and a host that never had a key.
+        [2, 3, 9].map(|number| invitation.may_inherit(&roster, host(number).name))
+    };
+    assert_eq!(inherits(true, None), [true, true, true]);
+    assert_eq!(inherits(false, None), [false, true, true]);
+    assert_eq!(inherits(false, Some("ci")), [false, false, false]);
+}

@@ -4,6 +4,7 @@ use std::str::FromStr;
 
 use data_encoding::BASE64URL_NOPAD;
 use serde::{Deserialize, Serialize};
+use weave_types::name::PeerName;
 
 use super::setting::Setting;
 use super::{Fingerprint, Grants, Hex, Refusal, Role, Roster};
@@ -127,6 +128,19 @@ pub struct Invitation {
 }
 
 impl Invitation {
+    /// Returns whether a new host may have the addresses that its peer name still owns. It chooses that name, so they must be no
+    /// more than it could ask for.
+    #[must_use]
+    pub fn may_inherit(&self, roster: &Roster, name: PeerName) -> bool {
+        let earlier = Vec::from_iter(roster.hosts.iter().filter(|(_, host)| host.name == name));
+        if earlier.is_empty() {
+            // The name is that of a host which was left out at the lock, or has expired.
+            return self.grants.projects.is_empty();
+        }
+        let mut earlier = earlier.into_iter();
+        self.is_admin || earlier.all(|(key, host)| !roster.admins.contains(key) && host.grants == self.grants)
+    }
+
     /// Returns the number of hosts that may join now. It can be 0 for ephemeral hosts, which free their uses. `now` is in Unix
     /// seconds.
     ///

@@ -257,7 +257,9 @@ impl Node {
         conn: ConnId,
         (key, token, host): (PublicKey, Fingerprint, Applicant),
     ) {
-        match self.gossip.parts.trust.redeem(time.unix_s(), key, token, host) {
+        let owners = self.allocator().map(|allocator| allocator.ring().owners());
+        let trust = &mut self.gossip.parts.trust;
+        match trust.redeem(time.unix_s(), key, token, host, &owners.unwrap_or_default()) {
             Ok(()) => self.effects.waiting.push(Waiting::Applicant(conn)),
             Err(why) => self.connection(ConnectionCommand::Joined(conn, Err(why))),
         }
