@@ -129,6 +129,12 @@ fn raw_frames_stay_in_their_network() {
         first.wait_connection_to(second, &["established", "sleeve"])?;
         second.wait_connection_to(first, &["established", "sleeve"])?;
         all.push(Member::attach(second, "late", "shop")?);
-        check(&all, "with --no-fastdp")
+        check(&all, "with --no-fastdp")?;
+
+        first.kill_daemon()?;
+        second.kill_daemon()?;
+        std::fs::remove_file(second.data_dir().join("weave.redb"))?;
+        second.launch(&[POOL, "--no-fastdp"])?;
+        check(&all[3..], "after a loss of data")
     });
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use weave_node::policy::PortInfo;
-use weave_overlay::fastdp::networks::{memberships, subnets};
-use weave_types::network::Networks;
+use weave_overlay::fastdp::networks::{entries, memberships, subnets};
+use weave_types::network::{Entry, Networks};
 
 use crate::Config;
 use crate::handle::Shared;
@@ -31,6 +31,8 @@ pub(crate) async fn follow(host: Arc<Shared>) {
 pub(crate) struct Isolation {
     /// `None` until the node's table is complete. Until then the maps stay as an earlier daemon has left them.
     networks: Option<Arc<Networks>>,
+    /// Networks of an earlier daemon that still have ports here although the node doesn't know them, as after a loss of data.
+    forgotten: Vec<Entry>,
     /// Whether the maps have `networks`.
     is_written: bool,
     /// Interface index of the bridge.
@@ -48,12 +50,34 @@ fn addresses(port: &PortInfo) -> &[IpAddr] {
 impl Isolation {
     /// Applies the node's current table, which must be complete.
     pub(crate) fn refresh(&mut self, host: &Shared, overlays: &mut Overlays) -> Result<()> {
-        let networks = host.node.networks();
+        if self.networks.is_none()
+            && let Ok(datapath) = overlays.port_programs()
+        {
+            self.forgotten = entries(datapath.maps().subnets()).collect();
+        }
+        let networks = self.with_forgotten(host.node.networks());
         if self.is_written && self.networks.as_ref() == Some(&networks) {
             return Ok(());
         }
         self.networks = Some(networks);
         self.write(&host.config, overlays)
+    }
+
+    /// Adds the forgotten networks to the node's table. Each ends when the node knows its subnet, or with its last port.
+    fn with_forgotten(&mut self, known: Arc<Networks>) -> Arc<Networks> {
+        self.forgotten.retain(|entry| {
+            let range = entry.network.subnet.range();
+            let is_known = known
+                .in_force()
+                .any(|other| other.network.subnet.range().overlaps(range));
+            let is_inside = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if range.contains(ip.to_bits()));
+            !is_known && self.ports.values().flat_map(addresses).any(is_inside)
+        });
+        if self.forgotten.is_empty() {
+            return known;
+        }
+        let all = [known.all(), &self.forgotten].concat();
+        Arc::new(Networks::new(known.pool(), known.ipv6(), all))
     }
 
     /// Replaces all ports; [`Self::write`] applies them.
@@ -147,7 +171,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use weave_node::policy::Sender;
-    use weave_types::network::{Entry, Network, State};
+    use weave_types::network::{Network, State};
     use weave_types::sources::Sources;
 
     use super::*;

@@ -283,6 +283,12 @@ impl Maps {
         !self.subnets.written().is_empty()
     }
 
+    /// Returns the prefixes of the networks.
+    #[must_use]
+    pub fn subnets(&self) -> &Subnets {
+        self.subnets.written()
+    }
+
     /// Replaces the prefixes of the networks.
     ///
     /// # Errors

@@ -6,9 +6,9 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use weave_common::networks::{DEFAULT, INTERNAL, NOBODY, NetworkId};
-use weave_common::{Config, Ipv6, host_ip};
+use weave_common::{Config, Ipv6, host_ip, ip_addr};
 use weave_types::address::Cidr;
-use weave_types::network::{Entry, Networks, State};
+use weave_types::network::{Entry, Holder, Network, Networks, State};
 
 use super::attach::{Hook, link_pin};
 use super::loader::links_dir;
@@ -60,6 +60,35 @@ pub fn memberships(networks: &Networks, addresses: &[IpAddr]) -> BTreeSet<Networ
     }
     listed.remove(&NOBODY);
     listed
+}
+
+/// Reads the named networks back from the result of [`subnets`]. Each is named after its first address.
+pub fn entries(subnets: &Subnets) -> impl Iterator<Item = Entry> {
+    let named = subnets.iter().filter(|(_, id)| **id != DEFAULT);
+    named.filter_map(|((first, bits), id)| {
+        let IpAddr::V4(first) = ip_addr(*first) else {
+            return None;
+        };
+        let network = Network {
+            name: first.to_string().parse().ok()?,
+            subnet: Cidr {
+                addr: first.into(),
+                prefix_len: bits.checked_sub(MAPPED_BITS)?.try_into().ok()?,
+            },
+            internal: id & INTERNAL != 0,
+        };
+        Some(Entry {
+            network,
+            state: if *id == NOBODY {
+                State::Blocked
+            } else {
+                State::Active
+            },
+            created: 0,
+            users: Vec::new(),
+            local: [Holder::Addresses].into(),
+        })
+    })
 }
 
 /// Returns whether an earlier daemon has left named networks in the pinned maps.
