@@ -4,12 +4,13 @@
 //! The label becomes a document in a tier before all others. Its entries pass a connection on to the other tiers, and its last
 //! rule denies the rest, so it can only restrict.
 
+use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use weave_common::policy::{ICMP, ICMPV6, UDP};
 
 use crate::block::Block;
-use crate::document::{Action, Document, DocumentKind, Peer, Ports, Rule, Tier};
+use crate::document::{Action, Document, DocumentKind, Peer, Ports, Rule, Tier, join};
 use crate::rules::{Decision, RuleSet};
 use crate::workload::{Port, Workload};
 use crate::world::{Exemption, Remote, World};
@@ -19,6 +20,8 @@ use crate::{Direction, PolicyError};
 pub const LABEL: &str = "weave.egress";
 /// Maximum length of its value, in bytes.
 pub const MAX_LENGTH: usize = 8192;
+/// Match of nftables for excess queries. It counts bytes, so that large datagrams and batches (UDP GSO) gain nothing.
+const DNS_LIMIT: &str = "limit rate over 8 kbytes/second";
 
 /// Returns the reason why a sandbox can't look up a name, for people.
 #[must_use]
@@ -83,6 +86,25 @@ pub fn chain(world: &World) -> Option<String> {
         pairs.join(", ")
     );
     (!pairs.is_empty()).then_some(chain)
+}
+
+/// Returns a chain of an `inet` table that keeps each sandbox from filling the queue of the host's DNS socket, which all containers
+/// share; `None` without sandboxes. The servers inside containers have queues of their own.
+#[must_use]
+pub fn rate_chain(world: &World) -> Option<String> {
+    let mut rules = String::new();
+    for port in world.ports.values() {
+        let is_sandbox = port
+            .workload
+            .as_ref()
+            .is_some_and(|workload| workload.egress.is_some());
+        let sources = join(port.addresses.iter().filter(|own| own.is_ipv4()), ", ");
+        if is_sandbox && !sources.is_empty() {
+            let _ = writeln!(rules, "udp dport 53 ip saddr {{ {sources} }} {DNS_LIMIT} drop");
+        }
+    }
+    let chain = format!("chain dns_rate {{\ntype filter hook input priority 0; policy accept;\n{rules}}}\n");
+    (!rules.is_empty()).then_some(chain)
 }
 
 /// Returns a value in the form that is gossiped: printable, and of a limited length. A malformed value stays malformed.

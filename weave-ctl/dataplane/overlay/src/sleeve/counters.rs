@@ -135,7 +135,7 @@ counters! {
     drop_congested,
     /// Packets dropped: longer than the path's MTU known to the kernel.
     drop_path_mtu,
-    /// Packets dropped: the queues of the kernel or of a TCP stream are full.
+    /// Packets dropped: the queues of the kernel or of a TCP stream are full, or a container has used its share.
     drop_busy,
     /// Packets dropped: the kernel refused to send.
     drop_send_error,

@@ -1,6 +1,6 @@
 //! Frames that wait for the path to their peer (wire.md 14.9). No I/O.
 //!
-//! Invariant: the bytes of all frames are bounded, and so is the share of one peer.
+//! Invariant: the bytes of all frames are bounded, and so are the shares of one container, and of its frames for one peer.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -8,12 +8,15 @@ use std::time::Duration;
 use weave_types::Now;
 use weave_types::name::PeerName;
 
+use super::macs::Mac;
+use super::outgoing::macs;
+
 /// Time after which a frame is dropped. Its sender has repeated it by then, or given up.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of the frames for one peer, in bytes: about a socket's default send buffer.
+/// Maximum size of one container's frames for one peer, in bytes: about a socket's default send buffer.
 const MAX_PEER_BYTES: usize = 256 << 10;
-/// Maximum size of all frames, in bytes.
-const MAX_BYTES: usize = 4 << 20;
+/// Maximum size of all frames, in bytes. A container gets more room only while more is free than it has.
+const MAX_BYTES: usize = 8 << 20;
 /// Size that a frame counts for beyond its length, in bytes.
 const FRAME_OVERHEAD: usize = 64;
 /// Interval at which the demand for a peer is reported again, as the daemon drops reports when it is busy.
@@ -31,12 +34,42 @@ impl HeldFrame {
     fn size(&self) -> usize {
         self.bytes.len() + FRAME_OVERHEAD
     }
+
+    fn sender(&self) -> Mac {
+        macs(&self.bytes).unwrap_or_default().1
+    }
+}
+
+/// Size of a set of frames, in bytes.
+#[derive(Default)]
+struct Usage {
+    total: usize,
+    by_sender: BTreeMap<Mac, usize>,
+}
+
+impl Usage {
+    fn of(&self, sender: Mac) -> usize {
+        self.by_sender.get(&sender).copied().unwrap_or_default()
+    }
+
+    fn add(&mut self, frame: &HeldFrame) {
+        self.total += frame.size();
+        *self.by_sender.entry(frame.sender()).or_default() += frame.size();
+    }
+
+    fn remove(&mut self, frame: &HeldFrame) {
+        self.total -= frame.size();
+        match self.of(frame.sender()) - frame.size() {
+            0 => self.by_sender.remove(&frame.sender()),
+            rest => self.by_sender.insert(frame.sender(), rest),
+        };
+    }
 }
 
 #[derive(Default)]
 struct Queue {
     frames: VecDeque<HeldFrame>,
-    bytes: usize,
+    usage: Usage,
     report_at: Now,
 }
 
@@ -44,7 +77,7 @@ struct Queue {
 #[derive(Default)]
 pub(crate) struct Held {
     queues: BTreeMap<PeerName, Queue>,
-    bytes: usize,
+    usage: Usage,
 }
 
 impl Held {
@@ -66,11 +99,12 @@ impl Held {
             since: now,
         };
         let queue = self.queues.entry(dst).or_default();
-        if queue.bytes + frame.size() > MAX_PEER_BYTES || self.bytes + frame.size() > MAX_BYTES {
+        let has_room = self.usage.of(frame.sender()) + frame.size() <= MAX_BYTES - self.usage.total;
+        if !has_room || queue.usage.of(frame.sender()) + frame.size() > MAX_PEER_BYTES {
             return false;
         }
-        queue.bytes += frame.size();
-        self.bytes += frame.size();
+        queue.usage.add(&frame);
+        self.usage.add(&frame);
         queue.frames.push_back(frame);
         true
     }
@@ -80,8 +114,8 @@ impl Held {
         let mut count = 0;
         for queue in self.queues.values_mut() {
             while let Some(frame) = queue.frames.pop_front_if(|frame| frame.since + TIMEOUT <= now) {
-                queue.bytes -= frame.size();
-                self.bytes -= frame.size();
+                queue.usage.remove(&frame);
+                self.usage.remove(&frame);
                 count += 1;
             }
         }
@@ -94,8 +128,10 @@ impl Held {
     pub(crate) fn take(&mut self, has_path: impl Fn(PeerName) -> bool) -> Vec<(PeerName, HeldFrame)> {
         let mut frames = Vec::new();
         for (dst, queue) in self.queues.extract_if(.., |dst, _| has_path(*dst)) {
-            self.bytes -= queue.bytes;
-            frames.extend(queue.frames.into_iter().map(|frame| (dst, frame)));
+            for frame in queue.frames {
+                self.usage.remove(&frame);
+                frames.push((dst, frame));
+            }
         }
         frames
     }
@@ -128,6 +164,18 @@ mod tests {
         assert_eq!(held.expire(TIMEOUT), 15 * 256);
         assert_eq!(held.expire(2 * TIMEOUT), 256);
         assert!(held.queues.is_empty());
-        assert_eq!(held.bytes, 0);
+        assert_eq!(held.usage.total, 0);
+        assert!(held.usage.by_sender.is_empty());
+    }
+
+    #[test]
+    fn one_container_leaves_room_for_the_others() {
+        let mut held = Held::default();
+        for dst in 2..100 {
+            fill(&mut held, Now::ZERO, dst);
+        }
+        for dst in [2, 100] {
+            assert!(held.push(Now::ZERO, name(1), name(dst), vec![2; 1500]));
+        }
     }
 }

@@ -47,6 +47,7 @@ pub mod engine;
 #[cfg(test)]
 pub(crate) mod engine_tests;
 mod esp_socket;
+mod fairness;
 pub(crate) mod fragment;
 mod frame_sender;
 #[doc(hidden)]

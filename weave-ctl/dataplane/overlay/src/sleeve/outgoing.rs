@@ -11,6 +11,7 @@ use weave_types::Now;
 use weave_types::name::PeerName;
 
 use super::allowed::{self, Checker, LookupCache};
+use super::fairness::Round;
 use super::frame_sender::FrameSender;
 use super::macs::{Location, Macs};
 use super::segment::{Frames, VnetHeader};
@@ -39,6 +40,8 @@ pub(crate) struct Outgoing {
     reader: SnapshotReader,
     macs: Arc<Macs>,
     swept: Now,
+    /// `None` while the queue has no backlog.
+    round: Option<Round>,
 }
 
 impl Outgoing {
@@ -51,6 +54,7 @@ impl Outgoing {
             reader,
             macs,
             swept: Now::ZERO,
+            round: None,
         }
     }
 
@@ -63,6 +67,7 @@ impl Outgoing {
         let snapshot = self.reader.latest();
         let mut bytes = 0;
         let mut result = Ok(());
+        let mut has_backlog = true;
         for _ in 0..BATCH {
             match self.tap.read(buffer) {
                 Ok(len) => {
@@ -71,7 +76,10 @@ impl Outgoing {
                         self.on_tap_frame(&snapshot, data);
                     }
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    has_backlog = false;
+                    break;
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
                     result = Err(error);
@@ -83,6 +91,7 @@ impl Outgoing {
             }
         }
         self.sender.flush();
+        self.round = has_backlog.then(|| self.round.take().unwrap_or_default());
         let now = self.sender.context.now();
         if now.saturating_sub(self.swept) >= SWEEP_INTERVAL {
             self.swept = now;
@@ -112,9 +121,15 @@ impl Outgoing {
         let Some(frames) = frame.and_then(|frame| Frames::new(header, frame).ok()) else {
             return context.counters.drop_malformed_capture.count();
         };
+        let (_, src_mac) = macs(frames.head()).unwrap_or_default();
         // With the source address zero, a container could forge this host's probes and fragments.
-        if macs(frames.head()).is_some_and(|(_, src_mac)| src_mac == [0; 6] || src_mac[0] & 1 != 0) {
+        if src_mac == [0; 6] || src_mac[0] & 1 != 0 {
             return context.counters.drop_bad_source_mac.count();
+        }
+        if let Some(round) = &mut self.round
+            && !round.admit(src_mac, frames.head())
+        {
+            return context.counters.drop_busy.count();
         }
         match prefix {
             Some(prefix) => self.send_by_prefix(snapshot, prefix, &frames),

@@ -17,8 +17,8 @@ use super::{Kernel, State};
 
 /// Number of lines that are kept for `weave policy watch`.
 const MAX_LINES: usize = 1000;
-/// Maximum number of denials in the log per [`LOG_PERIOD`].
-const MAX_LOGGED: usize = 30;
+/// Maximum number of denials in the log per [`LOG_PERIOD`]. One container gets at most half of what the others leave.
+const MAX_LOGGED: usize = 60;
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// Latest denials.
@@ -27,8 +27,21 @@ pub(super) struct RecentDenials {
     lines: VecDeque<DeniedConnection>,
     /// Number of lines since the start.
     count: u64,
-    /// Times of the denials that were logged in the last [`LOG_PERIOD`].
-    logged: VecDeque<Instant>,
+    /// Time and port of the denials that were logged in the last [`LOG_PERIOD`].
+    logged: VecDeque<(Instant, u32)>,
+}
+
+impl RecentDenials {
+    /// Takes room in the log for a denial at the port with this interface index. Returns `false` if the port has had its share.
+    fn reserve_log_line(&mut self, now: Instant, ifindex: u32) -> bool {
+        self.logged.retain(|(at, _)| now < *at + LOG_PERIOD);
+        let own = self.logged.iter().filter(|(_, port)| *port == ifindex).count();
+        let has_room = own < MAX_LOGGED - self.logged.len();
+        if has_room {
+            self.logged.push_back((now, ifindex));
+        }
+        has_room
+    }
 }
 
 impl Kernel {
@@ -142,9 +155,7 @@ impl State {
         };
 
         let recent = &mut self.recent;
-        recent.logged.retain(|at| at.elapsed() < LOG_PERIOD);
-        if recent.logged.len() < MAX_LOGGED {
-            recent.logged.push_back(Instant::now());
+        if recent.reserve_log_line(Instant::now(), flow.ifindex) {
             if is_denied {
                 // Same wording as Weave Net's network policy controller (NPC).
                 tracing::warn!(
@@ -161,5 +172,20 @@ impl State {
         }
         recent.lines.push_back(line);
         recent.count += 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_container_cannot_keep_the_denials_of_another_out_of_the_log() {
+        let mut recent = RecentDenials::default();
+        let now = Instant::now();
+        while recent.reserve_log_line(now, 7) {}
+        assert!(recent.reserve_log_line(now, 8));
+        assert!(!recent.reserve_log_line(now, 7));
+        assert!(recent.reserve_log_line(now + LOG_PERIOD, 7));
     }
 }

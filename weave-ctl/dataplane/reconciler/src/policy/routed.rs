@@ -53,6 +53,7 @@ impl RoutedRules {
                 published::chains(world),
                 published::chain_for_other_hosts(world),
                 sandbox::chain(world),
+                sandbox::rate_chain(world),
             ]
         });
         let chains = parts
