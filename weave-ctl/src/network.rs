@@ -44,7 +44,7 @@ enum Action {
     Create {
         /// Name of the network
         name: NetworkName,
-        /// Subnet within the pool, which is usually 10.40.0.0/13 [default: a free one]
+        /// Subnet that no other network of the cluster overlaps [default: a free one]
         #[arg(long, value_name = "CIDR", value_parser = Cidr::parse_subnet)]
         subnet: Option<Cidr>,
         /// Give the network no exit: through it, containers reach nothing outside its subnet

@@ -140,7 +140,7 @@ impl World<Daemon> {
         match &self.nodes[node].containers.allowed {
             None | Some(AddressUse::Unlimited) => true,
             Some(AddressUse::Forbidden) => false,
-            Some(AddressUse::Leased { until, ranges }) => {
+            Some(AddressUse::Leased { until, ranges, .. }) => {
                 self.now < *until && ranges.iter().any(|range| range.contains(address))
             }
         }

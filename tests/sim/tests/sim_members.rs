@@ -19,7 +19,10 @@ fn create_network(world: &mut World<Daemon>) -> Cidr {
         subnet: Some(subnet),
         internal: None,
     };
-    world.send_request(0, ClientRequest::Network(Request::Hold(spec, Holder::User)));
+    world.send_request(
+        0,
+        ClientRequest::Network(Request::Hold(spec, Holder::User, Vec::new())),
+    );
     world.run(5);
     subnet
 }

@@ -10,12 +10,16 @@ use weave_mesh::core::Input;
 use weave_mesh::message::{Envelope, Message};
 use weave_networks::{CHANNEL, Request};
 use weave_sim::{ClientRequest, Daemon, Launch, Settings, Stall, World, name};
-use weave_types::address::Cidr;
+use weave_types::address::{Cidr, IpNetwork};
+use weave_types::name::PeerName;
 use weave_types::network::{Holder, Network, NetworkSpec, State, halves};
+use weave_types::routes::Route;
 
 const RANGE: &str = "10.32.0.0/12";
 /// Range with only 16 slots, in which the hashes of names collide all the time.
 const SMALL_RANGE: &str = "10.32.0.0/19";
+/// Subnet outside the allocation range.
+const EXTERNAL: &str = "172.22.1.0/24";
 
 struct Cluster(World<Daemon>);
 
@@ -44,6 +48,27 @@ impl Cluster {
         Self(world)
     }
 
+    /// Starts a cluster with host keys, whose first host is the admin. As after a migration, the default subnet is the whole range.
+    fn migrated(seed: u64, peers: usize) -> Self {
+        let mut world = World::with_members(seed, (peers, 0), 32);
+        for node in 0..peers {
+            world.crash(node);
+            world.nodes[node].default_subnet = RANGE.parse().unwrap();
+            world.launch(node, &[usize::from(node == 0)]);
+        }
+        world.run(30);
+        Self(world)
+    }
+
+    /// Returns the hosts from which a host accepts addresses of a subnet.
+    fn senders(&self, node: usize, subnet: &str) -> BTreeSet<PeerName> {
+        let subnet: IpNetwork = subnet.parse().unwrap();
+        let owners = self.0.nodes[node].allowed.as_ref().unwrap().owners.iter();
+        let inside =
+            owners.filter(|(prefix, _)| subnet.contains(prefix.ip()) || prefix.contains(subnet.ip()));
+        inside.map(|(_, owner)| *owner).collect()
+    }
+
     fn ask(&mut self, node: usize, request: Request) {
         self.0.send_request(node, ClientRequest::Network(request));
     }
@@ -54,7 +79,7 @@ impl Cluster {
             subnet: subnet.map(|subnet| subnet.parse().unwrap()),
             internal: None,
         };
-        self.ask(node, Request::Hold(spec, Holder::User));
+        self.ask(node, Request::Hold(spec, Holder::User, Vec::new()));
     }
 
     fn remove(&mut self, node: usize, name: &str) {
@@ -372,5 +397,119 @@ fn one_host_after_the_other_gets_every_address_of_a_small_network() {
             }
             cluster.succeed();
         }
+    }
+}
+
+#[test]
+fn an_external_subnet_exists_only_for_the_hosts_that_accept_it() {
+    let mut cluster = Cluster::migrated(1, 3);
+    cluster.create(1, "mail", Some(EXTERNAL));
+    cluster.succeed();
+    cluster.attach(1, "mail");
+    cluster.succeed();
+    cluster.agree();
+    let inside = "172.22.1.7".parse().unwrap();
+    for bystander in [0, 2] {
+        assert!(cluster.0.nodes[bystander].node().networks().at(inside).is_none());
+        assert_eq!(cluster.senders(bystander, EXTERNAL), [].into());
+        assert!(
+            cluster.0.nodes[1]
+                .allowed
+                .as_ref()
+                .unwrap()
+                .is_hidden(name(bystander), inside)
+        );
+    }
+    for (name, subnet, reason) in [
+        ("mail", None, "--subnet 172.22.1.0/24"),
+        ("other", Some("172.22.0.0/16"), "the network mail"),
+        ("other", Some("10.33.0.0/24"), "the default network"),
+        ("other", Some("10.48.0.0/12"), "automatic subnets"),
+        ("other", Some("127.1.0.0/24"), "reserved"),
+    ] {
+        cluster.create(2, name, subnet);
+        let refusal = cluster.refusals();
+        assert!(refusal.contains(reason), "{subnet:?}: {refusal}");
+    }
+    let spec = NetworkSpec {
+        name: "mail".parse().unwrap(),
+        subnet: EXTERNAL.parse().ok(),
+        internal: None,
+    };
+    let route = Route {
+        destination: "172.22.0.0/16".parse().unwrap(),
+        device: "vpn0".to_owned(),
+        is_on_link: false,
+    };
+    cluster.ask(2, Request::Hold(spec, Holder::User, vec![route]));
+    assert!(cluster.refusals().contains("172.22.0.0/16 through vpn0"));
+
+    // The admin is needed only to create the network.
+    cluster.0.crash(0);
+    cluster.create(2, "mail", Some(EXTERNAL));
+    cluster.succeed();
+    cluster.attach(2, "mail");
+    cluster.succeed();
+    cluster.0.run(5);
+    assert!(cluster.senders(1, EXTERNAL).contains(&name(2)));
+    assert!(cluster.senders(2, EXTERNAL).contains(&name(1)));
+}
+
+#[test]
+fn the_last_member_of_a_migrated_cluster_uses_old_networks_and_creates_new_ones() {
+    for seed in 0..4 {
+        let mut cluster = Cluster::migrated(seed, 3);
+        cluster.create(0, "old", None);
+        cluster.create(2, "given", Some(EXTERNAL));
+        cluster.succeed();
+        cluster.0.run(10);
+        for node in 0..3 {
+            cluster.0.crash(node);
+        }
+        cluster.0.launch(2, &[0]);
+        for name in ["old", "given", "new"] {
+            cluster.create(2, name, None);
+            cluster.succeed();
+            cluster.attach(2, name);
+            cluster.succeed();
+        }
+    }
+}
+
+#[test]
+fn external_networks_never_mix_or_double_an_address_in_partitions_and_crashes() {
+    const SUBNETS: [&str; 4] = [EXTERNAL, "172.22.1.128/25", "172.22.0.0/16", "192.168.7.0/26"];
+    for seed in 0..6 {
+        let mut cluster = Cluster::migrated(seed, 4);
+        for step in 0..100 {
+            let world = &mut cluster.0;
+            let node = world.rng.random_range(0..4);
+            let number = world.rng.random_range(0..SUBNETS.len());
+            let sides: u8 = world.rng.random();
+            match world.rng.random_range(0..12) {
+                0 => world.partition(|node| usize::from(sides >> node & 1)),
+                1 => world.partition(|_| 0),
+                2 => {
+                    world.crash(node);
+                    world.launch(node, &[usize::from(node == 0)]);
+                }
+                3..7 => cluster.create(node, &format!("n{number}"), Some(SUBNETS[number])),
+                _ => {
+                    let networks = world.nodes[node].node().networks();
+                    for entry in networks.in_force() {
+                        let request = ClientRequest::AllocateIn(
+                            format!("{}-{step}", entry.network.name),
+                            entry.network.subnet,
+                        );
+                        world.send_request(node, request);
+                    }
+                }
+            }
+            cluster.0.run(1);
+        }
+        cluster.0.partition(|_| 0);
+        assert_eq!(cluster.conflicts(), [], "seed {seed}");
+        let owned = (0..4).map(|node| cluster.0.ledger.addresses_owned_at(node).count());
+        assert!(owned.sum::<usize>() > 10, "seed {seed}");
     }
 }

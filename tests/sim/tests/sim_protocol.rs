@@ -49,7 +49,7 @@ fn record() -> Value {
         ClientRequest::Trust(json!({"grant": {"host": "host1", "projects": ["shop"]}}).to_string()),
         ClientRequest::NameAddress("web".to_owned(), address),
         ClientRequest::Document("guard".to_owned(), Some(80)),
-        ClientRequest::Network(Request::Hold(network, Holder::User)),
+        ClientRequest::Network(Request::Hold(network, Holder::User, Vec::new())),
     ] {
         world.send_request(0, request);
         world.run(20);

@@ -54,24 +54,6 @@ fn wait_reserves(host: &Host, subnet: Cidr) -> Result<()> {
     })
 }
 
-/// Follows the guide for a cluster that `launch` has made.
-fn make_pool(lab: &Lab) -> Result<()> {
-    lab.host(1)?.weave(&["prime"])?.ok()?;
-    let refusal = lab
-        .host(1)?
-        .weave(&["network", "create", "shop"])?
-        .fails_with(1)?;
-    ensure!(refusal.contains("ipalloc-default-subnet"), "{refusal}");
-    for host in lab.hosts() {
-        host.sh("weave-ctl options set ipalloc-default-subnet=10.32.0.0/13")?;
-        ensure!(!host.sh("weave-ctl status")?.contains("Networks:"));
-    }
-    for host in lab.hosts() {
-        host.wait_connections(2, "established")?;
-    }
-    Ok(())
-}
-
 fn create_everywhere_at_once(lab: &Lab) -> Result<Cidr> {
     let mut commands = Vec::new();
     for host in lab.hosts() {
@@ -111,8 +93,11 @@ fn repair(mut sides: [(&Host, &(Container, Ipv4Addr)); 2]) -> Result<()> {
 #[ignore = "needs root"]
 fn hosts_agree_on_networks_also_after_a_partition() {
     Plan::mesh(3).test("nets", |lab: &Lab| {
-        lab.launch_all(&[])?;
-        make_pool(lab)?;
+        lab.launch_all(&["--ipalloc-default-subnet=10.32.0.0/13"])?;
+        for host in lab.hosts() {
+            host.wait_connections(2, "established")?;
+        }
+        lab.host(1)?.weave(&["prime"])?.ok()?;
         let shop = create_everywhere_at_once(lab)?;
         let left = lab.host(1)?;
         let right = lab.host(3)?;
@@ -183,6 +168,48 @@ fn docker_gets_and_loses_a_network_with_it() {
                 .contains("db")
         );
         ensure!(engine.host().report()?.networks.is_empty());
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn members_get_automatic_and_given_subnets_outside_a_full_range() {
+    Plan::mesh(3).test("netext", |lab: &Lab| {
+        lab.launch_all(&[])?;
+        let (admin, left, right) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
+        let automatic = create(left, "shop")?;
+        ensure!("10.48.0.0/13".parse::<Cidr>()?.includes(automatic), "{automatic}");
+        let given = ["network", "create", "mail", "--subnet=172.22.1.0/24"];
+        left.weave(&given)?.ok()?;
+        right.weave(&given)?.ok()?;
+        admin.sh("ip route add 172.22.0.0/16 dev lo")?;
+        let refusal = admin.weave(&given)?.fails_with(1)?;
+        ensure!(refusal.contains("route to 172.22.0.0/16"), "{refusal}");
+
+        wait_text(right, "network ls", &["shop"])?;
+        let (web, _) = attach(left, "web", &["shop", "mail"])?;
+        let (_cart, cart) = attach(right, "cart", &["shop"])?;
+        let (_db, db) = attach(right, "db", &["mail"])?;
+        web.wait_ping(cart)?;
+        web.wait_ping(db)?;
+
+        // The admin uses neither network.
+        wait_text(admin, "ls mail", &[&format!("h3 running {db} mail")])?;
+        wait_text(admin, "ping web db", &["OK"])?;
+        wait_text(admin, "policy check web db:80", &["allowed:"])?;
+        wait_text(admin, "policy check cart db:80", &["denied:", "share no network"])?;
+        ensure!(admin.report()?.unallowed.is_empty());
+
+        right.weave(&["restart"])?.ok()?;
+        let (_cache, cache) = attach(right, "cache", &["mail"])?;
+        ensure!(cache != db);
+        web.wait_ping(cache)?;
+
+        // A host that is exposed to the default network stays closed to the others.
+        left.weave(&["expose"])?.ok()?;
+        let rules = left.sh("nft list chain ip weave from_containers")?;
+        ensure!(rules.contains("ip saddr 172.22.1.0/24 drop"), "{rules}");
         Ok(())
     });
 }

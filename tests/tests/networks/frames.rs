@@ -111,7 +111,8 @@ fn raw_frames_stay_in_their_network() {
         first.wait_connection_to(second, &["established", "fastdp"])?;
         second.wait_connection_to(first, &["established", "fastdp"])?;
         for host in lab.hosts() {
-            host.weave(&["network", "create", "shop"])?.ok()?;
+            host.weave(&["network", "create", "shop", "--subnet=172.22.1.0/24"])?
+                .ok()?;
             host.weave(&["network", "create", "vault", "--internal"])?.ok()?;
         }
         let mut all = Vec::new();

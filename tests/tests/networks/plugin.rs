@@ -59,7 +59,7 @@ fn docker_networks_are_named_networks() {
         let peer = one.host().address().to_string();
         let launch_two = || two.launch(&[OPTIONS[0], OPTIONS[1], &peer]);
         launch_two()?;
-        let back = "--internal --subnet=10.41.0.0/24 --gateway=10.41.0.1 --aux-address=a=10.41.0.2";
+        let back = "--internal --subnet=172.29.7.0/24 --gateway=172.29.7.1 --aux-address=a=172.29.7.2";
         one.host().sh(&format!(
             "{CREATE} {back} --ipam-opt name=back --ipam-opt internal=true back && {CREATE} front"
         ))?;
@@ -70,10 +70,10 @@ fn docker_networks_are_named_networks() {
 
         one.run("web", "front")?;
         one.host().sh("docker network connect back web")?;
-        ensure!(!["10.41.0.1", "10.41.0.2"].contains(&address(&one, "web", "back")?.as_str()));
-        two.run_with("box", &["--net=back", "--name=db", "--ip=10.41.0.77"])?;
+        ensure!(!["172.29.7.1", "172.29.7.2"].contains(&address(&one, "web", "back")?.as_str()));
+        two.run_with("box", &["--net=back", "--name=db", "--ip=172.29.7.77"])?;
         two.run("client", "front")?;
-        one.wait_ping("web", "10.41.0.77")?;
+        one.wait_ping("web", "172.29.7.77")?;
         two.wait_ping("client", address(&one, "web", "front")?)?;
         check_gwbridge(&one)?;
         let routes = two.host().sh("docker exec db ip route")?;
@@ -85,8 +85,8 @@ fn docker_networks_are_named_networks() {
         for engine in [&two, &one] {
             refuses(
                 engine,
-                "docker run --rm --net=back --ip=10.41.0.77 box true",
-                "10.41.0.77",
+                "docker run --rm --net=back --ip=172.29.7.77 box true",
+                "172.29.7.77",
             )?;
         }
         refuses(
@@ -101,7 +101,7 @@ fn docker_networks_are_named_networks() {
         )?;
         refuses(
             &one,
-            "docker network create -d weave --subnet=10.41.0.0/25 over",
+            "docker network create -d weave --subnet=172.29.7.0/25 over",
             "the network back",
         )?;
         one.host().sh("docker network create -d weave plain")?;

@@ -200,7 +200,7 @@ impl Run {
 
     /// Takes a victim's address, or the whole range.
     fn delegation(&mut self) -> Message {
-        let range = self.world.nodes[self.hostile].allocator().ring().range;
+        let range = self.world.nodes[self.hostile].allocator().managed()[0].range();
         let (start, size) = if self.world.rng.random() {
             (self.victim().2, 1)
         } else {

@@ -148,8 +148,10 @@ impl Run {
             internal: None,
         };
         let creator = hostile % (HOSTS - 1) + 1;
-        run.world
-            .send_request(creator, ClientRequest::Network(Request::Hold(spec, Holder::User)));
+        run.world.send_request(
+            creator,
+            ClientRequest::Network(Request::Hold(spec, Holder::User, Vec::new())),
+        );
         run.world.run(20);
         let networks = run.world.nodes[ADMIN].node().networks();
         run.subnet = networks.named(NETWORK).map(|entry| entry.network.subnet);

@@ -45,7 +45,7 @@ use super::peers::Peers;
 use super::persist::Saved;
 pub use super::persist::{Changes, Persisted};
 use super::ring::{Entry, Ring};
-use super::space::{Space, merge_adjacent};
+use super::space::Space;
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "IPallocation";
@@ -249,8 +249,10 @@ impl Allocator {
         let voter = self.bootstrap.paxos.as_ref().and_then(Paxos::voter);
         let owned = self.owned.take_changes();
         let delegations = self.delegations.take_unsaved();
+        // The rest of the ring follows from the delegations.
+        let ring = self.ring.cut_to(self.config.allocation_range.range());
         self.saved
-            .advance(self.config.name, &self.ring, (owned, delegations), voter)
+            .advance(self.config.name, &ring, (owned, delegations), voter)
     }
 
     /// Ends each operation: adjusts the address space to the ring, updates the ring's free counts, and replies to
@@ -308,18 +310,20 @@ impl Allocator {
         self.orphans.exist = false;
         let addresses = self.owned.addresses();
         for (id, cidr) in addresses.filter(|(_, c)| self.ring.range.contains(c.addr)) {
-            if let Err(error) = self.space.claim(cidr.addr) {
+            if self.manages(cidr.addr)
+                && let Err(error) = self.space.claim(cidr.addr)
+            {
                 debug!(%error, %cidr, owner = %id, "cannot mark an address as in use");
                 self.orphans.exist = true;
             }
         }
     }
 
-    /// Returns the addresses in use on this host inside the allocation range, with their owners' IDs.
+    /// Returns the addresses in use on this host that are [managed](Self::managed), with their owners' IDs.
     pub(super) fn addresses_in_range(&self) -> Vec<(String, Cidr)> {
         let addresses = self.owned.addresses();
         addresses
-            .filter(|(_, cidr)| self.ring.range.contains(cidr.addr))
+            .filter(|(_, cidr)| self.manages(cidr.addr))
             .map(|(id, cidr)| (id.to_owned(), cidr))
             .collect()
     }
@@ -368,29 +372,31 @@ impl Allocator {
         self.retry_pending(out);
     }
 
-    /// Returns the ranges of this peer, ascending. Adjacent ranges are merged.
+    /// Returns the [managed](Self::managed) ranges of this peer, ascending. Adjacent ranges are merged.
     #[must_use]
     pub fn our_ranges(&self) -> Vec<Range> {
-        merge_adjacent(&self.ring.owned_ranges(self.config.name))
+        let mut all = self.owned_ranges();
+        all.retain(|(_, owner)| *owner == self.config.name);
+        all.into_iter().map(|(range, _)| range).collect()
     }
 
-    /// Returns the ranges of all peers with their owners, ascending. Adjacent ranges of one owner are merged.
+    /// Returns the [managed](Self::managed) ranges with their owners, ascending. Adjacent ranges of one owner are merged.
     #[must_use]
     pub fn owned_ranges(&self) -> Vec<(Range, PeerName)> {
         let mut all: Vec<(Range, PeerName)> = Vec::new();
-        for (range, entry) in self.ring.ranges() {
-            match all.last_mut() {
-                Some((last, owner)) if *owner == entry.peer => last.end = range.end,
-                _ => all.push((range, entry.peer)),
+        let mut subnets = self.managed();
+        subnets.retain(|subnet| self.ring.range.contains(subnet.addr));
+        for subnet in subnets {
+            for (range, entry) in self.ring.within(subnet.range()) {
+                match all.last_mut() {
+                    Some((last, owner)) if *owner == entry.peer && range.start != subnet.addr => {
+                        last.end = range.end
+                    }
+                    _ => all.push((range, entry.peer)),
+                }
             }
         }
         all
-    }
-
-    /// Returns the allocation range.
-    #[must_use]
-    pub fn allocation_range(&self) -> Cidr {
-        self.config.allocation_range
     }
 
     /// Returns whether a ring exists.

@@ -171,6 +171,7 @@ impl Allocator {
             return;
         }
         let used = self.owned.addresses().map(|(_, cidr)| cidr.network());
+        let used = used.filter(|subnet| self.allocates_in(*subnet));
         let subnets = used.chain(needs.subnets.iter().copied());
         let subnets = subnets.filter(|subnet| subnet.prefix_len <= 30);
         let subnets = BTreeSet::from_iter(subnets.map(|subnet| self.source_of(subnet)));

@@ -180,7 +180,7 @@ impl Allocator {
             RingError::DifferentRange => {
                 use super::allocator::range_text;
                 let received = range_text(theirs.range);
-                let ours = range_text(self.ring.range);
+                let ours = range_text(self.config.allocation_range.range());
                 format!("Incompatible IP allocation ranges (received: {received}, ours: {ours})")
             }
             other => other.to_string(),

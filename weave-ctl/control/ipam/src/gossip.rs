@@ -207,10 +207,12 @@ impl Allocator {
     ) {
         // During a conflict, the requester has a different ring. While allocation is paused, the space may
         // already belong to another peer. In read-only mode, no grant can be saved. The requester asks again
-        // later. A larger block may contain addresses that other hosts are about to claim.
+        // later. A larger block may contain addresses that other hosts are about to claim. The record of a new
+        // network may still be on its way.
         let must_wait = self.in_conflict(from)
             || self.is_paused()
             || !self.knows_terms_of(from)
+            || !self.is_in_demand(range)
             || range.size() > 1 && self.awaits_claims()
             || self.lifecycle.read_only
             || !self.is_synchronised(out);

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use weave_mesh::channel::ChannelContext;
-use weave_types::address::Cidr;
+use weave_types::address::{Address, Cidr, Range};
 use weave_types::network::{self, Networks};
 
 use super::allocator::Allocator;
+use super::quota::covers;
 use super::ring::Ring;
 
 impl Allocator {
@@ -41,17 +42,64 @@ impl Allocator {
         recorded.chain(claimed).chain(lost).chain(foreign)
     }
 
-    /// Sets the named networks, and the half of the allocation range that has them. Subnets that span both halves get no
-    /// addresses there.
-    pub fn set_networks(&mut self, networks: Arc<Networks>, half: Option<Cidr>) {
+    /// Sets the named networks. Subnets that span the allocation range get no addresses in a half that has networks.
+    pub fn set_networks(&mut self, networks: Arc<Networks>) {
+        if Arc::ptr_eq(&self.networks, &networks) {
+            return;
+        }
+        let range = self.config.allocation_range;
+        let mut subnets = networks.all().iter().map(|entry| entry.network.subnet);
+        let inside = subnets.find(|subnet| range.includes(*subnet));
+        self.default_half = inside.and_then(|subnet| network::free_half(range, subnet));
+        let before = self.managed();
         self.networks = networks;
-        self.default_half = half.and_then(|half| network::pool(self.config.allocation_range, half));
+        if self.managed() != before && !self.lifecycle.departed {
+            self.rebuild();
+        }
+    }
+
+    /// Returns the addresses whose users this host takes from the ring, ascending: the allocation range, and the external
+    /// networks that it uses. What the ring says about the others matters only to donors.
+    #[must_use]
+    pub fn managed(&self) -> Vec<Cidr> {
+        let external = self.networks.external().map(|entry| entry.network.subnet);
+        let mut all = Vec::from_iter(external.chain([self.config.allocation_range.network()]));
+        all.sort_unstable();
+        all
+    }
+
+    /// Returns whether an address is in [`Self::managed`].
+    pub(super) fn manages(&self, addr: Address) -> bool {
+        let single = Cidr { addr, prefix_len: 32 };
+        self.config.allocation_range.includes(single)
+            || self.networks.is_external(single) && self.networks.at(single.ip()).is_some()
+    }
+
+    /// Returns whether addresses can be allocated in a subnet.
+    pub(super) fn allocates_in(&self, subnet: Cidr) -> bool {
+        self.config.allocation_range.overlaps(subnet)
+            || self
+                .networks
+                .external()
+                .any(|entry| entry.network.subnet.includes(subnet))
+    }
+
+    /// Returns whether any host has a use for a range. The ring of a cluster with host keys has many more addresses.
+    pub(super) fn is_in_demand(&self, range: Range) -> bool {
+        let named = self.networks.disjoint().map(|entry| entry.network.subnet);
+        let mut all = named
+            .chain(self.networks.pool())
+            .chain([self.config.allocation_range]);
+        !self.has_host_keys() || all.any(|subnet| covers(subnet.range(), range))
     }
 
     /// Returns the part of a subnet from which its addresses are allocated.
     pub(super) fn source_of(&self, subnet: Cidr) -> Cidr {
-        self.default_half
-            .filter(|half| subnet.prefix_len < half.prefix_len)
-            .unwrap_or(subnet)
+        let range = self.config.allocation_range;
+        match self.default_half {
+            Some(half) if subnet.includes(range) => half,
+            None if subnet.includes(range) && self.has_host_keys() => range,
+            _ => subnet,
+        }
     }
 }

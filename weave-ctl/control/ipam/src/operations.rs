@@ -273,7 +273,7 @@ impl Allocator {
             self.containers.dead.remove(id);
             return Some(Reply::Allocated(Cidr { addr, prefix_len }));
         }
-        if !range.overlaps(self.ring.range) {
+        if !self.allocates_in(*subnet) {
             let allocation_range = self.config.allocation_range;
             return Some(Reply::Failed(IpamError::OutOfBounds(*subnet, allocation_range)));
         }
@@ -326,7 +326,7 @@ impl Allocator {
         if self.lifecycle.read_only {
             return Err(IpamError::NotSaved);
         }
-        let is_taken = !self.is_paused() && self.space.claim(cidr.addr).is_ok();
+        let is_taken = !self.is_paused() && self.manages(cidr.addr) && self.space.claim(cidr.addr).is_ok();
         if is_taken {
             self.record(ANONYMOUS, OwnerKind::Other, cidr);
             self.finish();
@@ -401,7 +401,7 @@ impl Allocator {
         {
             return Some(Err(IpamError::NotSaved));
         }
-        if !self.ring.range.contains(claim.cidr.addr) {
+        if !self.manages(claim.cidr.addr) {
             return Some(self.claim_outside_range(claim));
         }
         if !self.is_synchronised(out) {
@@ -410,7 +410,8 @@ impl Allocator {
         self.start_bootstrap(out);
         self.containers.dead.remove(&claim.id);
         let addr = claim.cidr.addr;
-        let Some(owner) = self.ring.owner(addr) else {
+        let is_covered = self.ring.range.contains(addr);
+        let (true, Some(owner)) = (is_covered, self.ring.owner(addr)) else {
             if claim.options.no_error_on_unknown {
                 self.answer_claim(claim, Ok(()));
             }
@@ -639,6 +640,7 @@ impl Allocator {
     /// Returns an address to the free space. Ignores addresses outside this peer's ranges.
     fn release(&mut self, addr: Address) {
         if let Err(error) = self.space.free(addr)
+            && self.manages(addr)
             && self.ring.owner(addr) == Some(self.config.name)
         {
             warn!(%error, "cannot release an address");

@@ -57,6 +57,7 @@ impl Allocator {
     pub(super) fn is_orphan(&self, addr: Address) -> bool {
         self.orphans.exist
             && self.ring.range.contains(addr)
+            && self.manages(addr)
             && self.ring.owner(addr) != Some(self.config.name)
     }
 

@@ -4,7 +4,7 @@
 use weave_mesh::channel::ChannelContext;
 use weave_types::address::{Cidr, Range, ipv4};
 use weave_types::name::PeerName;
-use weave_types::network::{self, Entry, Network};
+use weave_types::network::{Entry, Network};
 
 use super::allocator::Allocator;
 use super::space::{single, span};
@@ -23,14 +23,14 @@ impl Allocator {
     /// Returns the subnets of which a member owns at most half: the range, the default subnet, the pool and the named networks.
     fn subnets_with_quota(&self, host: PeerName) -> impl Iterator<Item = Cidr> {
         let default = self.source_of(self.config.default_subnet);
-        let pool = network::pool(self.config.allocation_range, default);
+        let pool = self.networks.pool();
         let is_shared = move |entry: &&Entry| {
             entry.network.subnet.prefix_len <= MAX_PREFIX_LEN
                 || entry.users.iter().any(|user| user.peer != host)
         };
         let named = self
             .networks
-            .in_force()
+            .disjoint()
             .filter(is_shared)
             .map(|entry| entry.network.subnet);
         named
@@ -58,7 +58,7 @@ impl Allocator {
 
     /// Returns the subnets in which this host's next allocation fails because of its quota.
     pub(super) fn subnets_at_quota(&self) -> impl Iterator<Item = Cidr> {
-        let named = self.networks.in_force().map(|entry| entry.network.subnet);
+        let named = self.networks.disjoint().map(|entry| entry.network.subnet);
         let all = named.chain([self.source_of(self.config.default_subnet)]);
         let full = all.filter(|subnet| self.space.count_free(subnet.host_range()) == 0);
         full.filter(|subnet| {
@@ -80,12 +80,12 @@ impl Allocator {
         let default = self.source_of(self.config.default_subnet);
         let own = self
             .networks
-            .in_force()
+            .disjoint()
             .filter(|entry| host.may_use_network(entry.network.name.as_str()));
         let granted = Vec::from_iter(host.grants.addresses.iter().copied());
         let mut chosen = own.map(|entry| entry.network.subnet).chain(ipv4(&granted));
         // These are slots for its future networks.
-        let pool = network::pool(self.config.allocation_range, default).filter(|_| range.size() >= 256);
+        let pool = self.networks.pool().filter(|_| range.size() >= 256);
         covers(range, default.range())
             || chosen.any(|subnet| covers(subnet.range(), range))
             || pool.is_some_and(|pool| covers(pool.range(), range))
@@ -101,7 +101,7 @@ impl Allocator {
         {
             return false;
         }
-        let named = self.networks.in_force().map(|entry| entry.network.subnet);
+        let named = self.networks.disjoint().map(|entry| entry.network.subnet);
         let mut subnets = named.chain([self.source_of(self.config.default_subnet)]);
         let subnet = subnets.find(|subnet| subnet.range().overlaps(block));
         subnet.is_some_and(|subnet| self.space.count_free(subnet.range()) < self.block_size(subnet) / 4)
@@ -110,7 +110,7 @@ impl Allocator {
     /// Returns the named networks that are outside a member's scope.
     pub(super) fn networks_out_of_scope(&self, host: PeerName) -> impl Iterator<Item = &Network> {
         let member = self.members().and_then(|members| members.get(host));
-        let networks = self.networks.in_force().map(|entry| &entry.network);
+        let networks = self.networks.disjoint().map(|entry| &entry.network);
         networks.filter(move |network| {
             member.is_some_and(|member| !member.may_use_network(network.name.as_str()))
         })

@@ -30,6 +30,7 @@ impl Allocator {
             conflicts: take(&mut self.conflicts),
             removals: take(&mut self.removals),
             networks: take(&mut self.networks),
+            default_half: self.default_half,
             lifecycle: Lifecycle {
                 read_only: self.lifecycle.read_only,
                 had_ring: self.lifecycle.had_ring,
@@ -43,6 +44,7 @@ impl Allocator {
         if let Some(members) = self.delegations.members() {
             undone.bootstrap.paxos = None;
             undone.delegations.set_members(Arc::clone(members));
+            undone.derive_ring();
         }
         undone.orphans.lost = take(&mut self.orphans.lost);
         // The undone changes had released the addresses of these containers, and Docker will not repeat the event.

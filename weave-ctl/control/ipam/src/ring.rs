@@ -1,5 +1,6 @@
 //! IPAM ring: the replicated table of which peer owns which part of the allocation range (control.md 1.3, 1.4).
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
@@ -34,7 +35,7 @@ pub struct Entry {
 /// One peer's copy of the replicated ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ring {
-    /// Allocation range.
+    /// Allocation range; with host keys, all unicast addresses.
     pub range: Range,
     /// Peer that holds this copy.
     pub peer: PeerName,
@@ -195,6 +196,18 @@ impl Ring {
             .zip(tokens.chain([range.end]))
             .map(|(start, end)| span(start, end));
         parts.zip(first.into_iter().chain(inner))
+    }
+
+    /// Returns the ring of a part of the addresses, at whose start an entry begins.
+    pub(super) fn cut_to(&self, range: Range) -> Cow<'_, Self> {
+        if self.range == range {
+            return Cow::Borrowed(self);
+        }
+        let inside = self.entries.iter().filter(|entry| range.contains(entry.token));
+        Cow::Owned(Self {
+            entries: inside.copied().collect(),
+            ..Self::new(range, self.peer)
+        })
     }
 
     /// Returns each entry with its addresses, without those that wrap around.

@@ -3,6 +3,8 @@
 //!
 //! # Invariants
 //! - Where the delegations name an owner, the ring has that owner. Elsewhere it stays as it was, until an admin signs that.
+//! - The ring covers the allocation range until all other unicast addresses have an owner too. No entry crosses the ends of
+//!   the allocation range.
 //! - An admin confirms what members have signed, which ends their chains and settles gifts that contradict each other.
 
 use std::sync::Arc;
@@ -13,12 +15,15 @@ use weave_mesh::channel::ChannelContext;
 use weave_mesh::signing::Keys as _;
 use weave_types::address::Range;
 use weave_types::name::PeerName;
+use weave_types::network::UNICAST;
 
 use super::allocator::Allocator;
 use super::conflicts::Kind;
 use super::delegations::{Assignment, Delegations};
 use super::message::Unicast;
+use super::quota::covers;
 use super::ring::{Entry, Ring, RingError, TAKEOVER_VERSION_STEP};
+use super::space::span;
 
 /// Number of an admin's delegations from which it replaces them by one. A revocation of the admin has to list them all.
 const MAX_DELEGATIONS: usize = 64;
@@ -101,17 +106,47 @@ impl Allocator {
             })
     }
 
+    /// Returns the addresses below the allocation range, the range itself, and the unicast addresses above it.
+    fn sections(&self) -> [Range; 3] {
+        let inside = self.config.allocation_range.range();
+        [
+            span(UNICAST.start, inside.start),
+            inside,
+            span(inside.end, UNICAST.end.max(inside.end)),
+        ]
+    }
+
+    /// Returns the addresses outside the allocation range to which neither a delegation nor the ring gives an owner.
+    fn unowned(&self) -> impl Iterator<Item = Range> {
+        let [below, _, above] = self.sections();
+        let beyond = [below, above]
+            .into_iter()
+            .filter(|section| !covers(self.ring.range, *section));
+        beyond.flat_map(|section| self.delegations.table().gaps(section))
+    }
+
     /// Replaces the ring by the one that follows from the delegations. Returns whether an owner has changed.
-    fn derive_ring(&mut self) -> bool {
+    pub(super) fn derive_ring(&mut self) -> bool {
         let table = self.delegations.table();
         if table.parts().next().is_none() || self.ring.is_empty() && !table.gaps(self.ring.range).is_empty() {
             return false;
         }
-        let mut all = Vec::from_iter(table.parts().map(|part| part.assignment).chain(self.unsigned()));
+        let [below, inside, above] = self.sections();
+        let is_complete = self.unowned().next().is_none();
+        let extent = if is_complete {
+            span(below.start, above.end)
+        } else {
+            self.ring.range
+        };
+        let mut sections = vec![below, inside, above];
+        sections.retain(|section| section.size() > 0 && covers(extent, *section));
+        let signed = sections.iter().flat_map(|section| table.within(*section));
+        let mut all = Vec::from_iter(signed.chain(self.unsigned()));
         all.sort_by_key(|one| one.range);
         // A member's entries stay apart, as it returns them one by one.
         all.dedup_by(|next, last| {
-            let is_joined = next.owner == last.owner && self.is_admin(last.owner);
+            let is_same_section = ![inside.start, inside.end].contains(&next.range.start);
+            let is_joined = is_same_section && next.owner == last.owner && self.is_admin(last.owner);
             if is_joined {
                 last.range.end = next.range.end;
                 last.version = last.version.max(next.version);
@@ -132,6 +167,10 @@ impl Allocator {
         let is_changed = owners(&entries) != owners(&self.ring.entries);
         self.ring.entries = entries;
         self.ring.seeds.clear();
+        // Saved addresses of external networks are not free.
+        if std::mem::replace(&mut self.ring.range, extent) != extent && !self.lifecycle.departed {
+            self.rebuild();
+        }
         is_changed
     }
 
@@ -222,7 +261,7 @@ impl Allocator {
             return;
         }
         let mut taken = Vec::new();
-        for network in self.networks.in_force().map(|entry| &entry.network) {
+        for network in self.networks.disjoint().map(|entry| &entry.network) {
             for (range, entry) in self.ring.within(network.subnet.range()) {
                 let owner = self.members().and_then(|members| members.get(entry.peer));
                 if owner.is_some_and(|owner| !owner.may_use_network(network.name.as_str())) {
@@ -253,6 +292,12 @@ impl Allocator {
         };
         if self.is_first_signer(out) {
             assignments.extend(self.unsigned());
+            assignments.extend(self.unowned().map(|range| Assignment {
+                range,
+                owner: self.config.name,
+                version: 0,
+                lessor: None,
+            }));
         }
         if !assignments.is_empty() {
             self.delegations.delegate(assignments);

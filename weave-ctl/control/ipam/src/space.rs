@@ -246,12 +246,6 @@ impl Space {
         count
     }
 
-    /// Returns the number of all free addresses.
-    #[must_use]
-    pub(crate) fn total_free(&self) -> u32 {
-        self.free.ranges.iter().map(|(s, e)| e - s).sum()
-    }
-
     /// Returns the number of addresses in use.
     #[must_use]
     pub(crate) fn total_used(&self) -> u32 {
@@ -369,7 +363,7 @@ mod tests {
         assert!(space.free(ip("10.0.0.2")).is_err());
         space.free(ip("10.0.0.1")).unwrap();
         assert!(space.covers_exactly(&[range(ip("10.0.0.0"), ip("10.0.0.4"))]));
-        assert_eq!((space.total_free(), space.total_used()), (4, 0));
+        assert_eq!((space.count_free(span(0, u32::MAX)), space.total_used()), (4, 0));
     }
 
     #[derive(Debug, Clone)]

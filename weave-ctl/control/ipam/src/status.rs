@@ -42,19 +42,17 @@ impl Allocator {
     /// Returns the IPAM section of the report.
     #[must_use]
     pub fn report(&self, out: &dyn ChannelContext) -> weave_api_types::Ipam {
-        let entries = self
-            .ring
-            .ranges()
-            .map(|(range, entry)| weave_api_types::RingEntry {
-                token: Ipv4Addr::from(range.start).to_string(),
-                size: range.size().into(),
-                peer: entry.peer.to_string(),
-                nickname: self.nickname(out, entry.peer),
-                is_known_peer: out.is_known(entry.peer),
-                version: entry.version.into(),
-                free: Some(entry.free.into()),
-                unreachable_seconds: self.absent_for(out.now(), entry.peer).map(|d| d.as_secs()),
-            });
+        let ring = self.ring.cut_to(self.config.allocation_range.range());
+        let entries = ring.ranges().map(|(range, entry)| weave_api_types::RingEntry {
+            token: Ipv4Addr::from(range.start).to_string(),
+            size: range.size().into(),
+            peer: entry.peer.to_string(),
+            nickname: self.nickname(out, entry.peer),
+            is_known_peer: out.is_known(entry.peer),
+            version: entry.version.into(),
+            free: Some(entry.free.into()),
+            unreachable_seconds: self.absent_for(out.now(), entry.peer).map(|d| d.as_secs()),
+        });
         let claims = self.pending.claims.iter();
         let claims = claims.map(|claim| weave_api_types::PendingClaim {
             ident: claim.id.clone(),

@@ -25,17 +25,18 @@ impl Allocator {
         ranges
     }
 
-    /// Takes over all ranges of `peer`. Returns the number of free addresses gained.
+    /// Takes over all ranges of `peer`. Returns the number of free addresses gained in the allocation range.
     pub(super) fn take_over(&mut self, out: &mut dyn ChannelContext, peer: PeerName) -> u32 {
         let us = self.config.name;
-        let before = self.space.total_free();
+        let range = self.config.allocation_range.range();
+        let before = self.space.count_free(range);
         let moved = self.transfer(out, peer, us);
         if moved.is_empty() {
             return 0;
         }
         self.ownership.add_recent(out.now(), moved);
         self.ring_updated(out);
-        let gained = self.space.total_free().saturating_sub(before);
+        let gained = self.space.count_free(range).saturating_sub(before);
         info!(%peer, count = gained, "took over addresses");
         self.prune_nicknames(out);
         self.finish();

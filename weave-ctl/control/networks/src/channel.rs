@@ -34,7 +34,7 @@ pub struct Record {
     pub(crate) nickname: String,
     pub(crate) version: u64,
     pub(crate) uses: Vec<Use>,
-    /// Subnets of the pool in which the host has addresses of the default network. New networks avoid them.
+    /// Subnets that a network could have, but in which the host has addresses of the default network. New networks avoid them.
     pub(crate) occupied: BTreeSet<Cidr>,
     /// Networks that an admin has found active. They win all conflicts with others, whose age a member could make up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -1,18 +1,36 @@
 //! Refusals, and the checks of a request against an existing network.
 
 use weave_types::address::Cidr;
-use weave_types::network::{Entry, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State, halves};
+use weave_types::network::{Entry, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State};
+use weave_types::routes::Route;
+
+/// Advice for a cluster without host keys.
+const HOST_KEYS: &str = "switch to host keys, as docs/reference/hosts.md describes";
 
 /// Reason why a request about a network is refused. Users see the text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
     /// The default subnet fills this allocation range.
-    #[error("the default network has all addresses of {range}, which leaves none for named networks; {advice}", range = .0, advice = pool_advice(*.0))]
+    #[error(
+        "the default network has all addresses of {0}, and a named network outside them needs host keys; {HOST_KEYS}"
+    )]
     NoPool(Cidr),
     #[error(
-        "{subnet} is outside {pool}, the addresses for named networks; choose a subnet in there, or omit it"
+        "{subnet} is outside {pool}, which needs host keys; choose a subnet in there, omit it, or {HOST_KEYS}"
     )]
     OutsidePool { subnet: Cidr, pool: Cidr },
+    #[error(
+        "{subnet} overlaps {range}, the allocation range of the default network; choose a subnet outside that or within {pool}, or omit it"
+    )]
+    OverlapsDefault { subnet: Cidr, range: Cidr, pool: Cidr },
+    #[error(
+        "{0} includes reserved addresses, or those for automatic subnets; choose a smaller private subnet, or omit it"
+    )]
+    Reserved(Cidr),
+    #[error("{subnet} overlaps this host's route to {} through {}, which containers would no longer reach; choose another subnet, or remove that route or its Docker network", .route.destination, .route.device)]
+    Routed { subnet: Cidr, route: Route },
+    #[error("the network {name} has the subnet {subnet}, which this host doesn't use yet; to accept it, run 'weave network create {name} --subnet {subnet}'", name = .0.name, subnet = .0.subnet)]
+    NotAccepted(Network),
     #[error("{0} is not a subnet: clear its host bits, and use a prefix of at most 30 bits")]
     InvalidSubnet(Cidr),
     #[error("{subnet} overlaps {}, the subnet of the network {}; use that network, or another subnet", .network.subnet, .network.name)]
@@ -66,13 +84,6 @@ fn change_advice(network: &Network) -> String {
     )
 }
 
-fn pool_advice(range: Cidr) -> String {
-    match halves(range) {
-        Some([lower, _]) => format!("run 'weave options set --ipalloc-default-subnet {lower}' on every host"),
-        None => "they need an --ipalloc-range of at least 256 addresses".to_owned(),
-    }
-}
-
 /// Checks that an existing network has the properties that a client asks for.
 pub(crate) fn check_spec(spec: &NetworkSpec, network: &Network) -> Result<(), NetworkError> {
     if spec.subnet.is_some_and(|subnet| subnet != network.subnet) {
@@ -90,14 +101,17 @@ pub(crate) fn check_spec(spec: &NetworkSpec, network: &Network) -> Result<(), Ne
 /// If the subnet overlaps a blocked network, or contains a network and more.
 pub fn check_allocation(networks: &Networks, range: Cidr, subnet: Cidr) -> Result<(), NetworkError> {
     // The allocator serves these from the half without networks.
-    if subnet.prefix_len <= range.prefix_len {
+    if subnet.includes(range) {
         return Ok(());
     }
-    let overlaps = |entry: &&Entry| entry.network.subnet.range().overlaps(subnet.range());
-    networks
-        .in_force()
-        .find(overlaps)
-        .map_or(Ok(()), |entry| check_member(entry, subnet))
+    match networks
+        .disjoint()
+        .find(|entry| entry.network.subnet.overlaps(subnet))
+    {
+        Some(entry) if networks.applies(entry) => check_member(entry, subnet),
+        Some(entry) => Err(NetworkError::NotAccepted(entry.network.clone())),
+        None => Ok(()),
+    }
 }
 
 /// Same as [`check_allocation`], for a given address.

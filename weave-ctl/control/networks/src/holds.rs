@@ -35,6 +35,10 @@ impl Holds {
         self.uses.values().cloned().collect()
     }
 
+    pub(crate) fn has(&self, network: &Network) -> bool {
+        self.uses.contains_key(network)
+    }
+
     /// Returns the end of the first lease.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
         self.leases.values().min().copied()

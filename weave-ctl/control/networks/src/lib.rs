@@ -8,7 +8,8 @@
 //! **The address ring decides.** A name's hash selects a slot of the pool (`pool.rs`), and the host that owns the slot's
 //! first address is its *arbiter* (`arbiter.rs`). Hosts that create one name at the same time therefore ask the same
 //! arbiter. Slots of unreachable hosts are skipped, so the sides of a partition choose different ones. Addresses come
-//! from the ring as always, and so are never used twice.
+//! from the ring as always, and so are never used twice. With host keys the ring covers all unicast addresses, so the user can
+//! give any subnet.
 //!
 //! **No host is needed.** Each host keeps a few slots, and some addresses of the networks, in reserve (`reserve.rs`).
 //!

@@ -16,7 +16,7 @@ use crate::pool::Pool;
 #[derive(Clone)]
 pub(crate) struct Limits {
     pub(crate) members: Arc<Members>,
-    /// Addresses that networks may have.
+    /// Addresses for automatic subnets.
     pub(crate) pool: Pool,
 }
 
@@ -42,7 +42,8 @@ impl Limits {
         }
     }
 
-    /// Returns a function that accepts subnets while they add up to no more than a host's quota: half of the pool's slots.
+    /// Returns a function that accepts subnets while they add up to no more than a host's quota: half of the pool's slots. A
+    /// subnet outside the pool counts as one slot.
     fn quota(&self, host: &Host) -> impl FnMut(Cidr) -> bool + use<> {
         let slot = self.pool.slot_at(self.pool.0.addr).size();
         let mut left = if host.has_quota() {
@@ -50,10 +51,10 @@ impl Limits {
         } else {
             u64::MAX
         };
+        let Pool(pool) = self.pool;
         move |subnet| {
-            left.checked_sub(subnet.size().max(slot))
-                .map(|rest| left = rest)
-                .is_some()
+            let size = if pool.overlaps(subnet) { subnet.size() } else { 0 };
+            left.checked_sub(size.max(slot)).map(|rest| left = rest).is_some()
         }
     }
 

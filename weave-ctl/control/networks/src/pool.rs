@@ -6,14 +6,12 @@ use weave_mesh::reconcile::{hash, mix};
 use weave_types::address::{Address, Cidr};
 use weave_types::network::NetworkName;
 
-/// Returns whether `subnet` has no host bits, has usable addresses, and lies within `outer`.
-pub(crate) fn is_subnet_of(subnet: Cidr, outer: Cidr) -> bool {
-    subnet == subnet.network()
-        && (outer.prefix_len..=30).contains(&subnet.prefix_len)
-        && outer.range().contains(subnet.addr)
+/// Returns whether `subnet` has usable addresses, and no host bits.
+pub(crate) fn is_subnet(subnet: Cidr) -> bool {
+    subnet == subnet.network() && subnet.prefix_len <= 30
 }
 
-/// Addresses for named networks.
+/// Addresses for automatic subnets.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pool(pub(crate) Cidr);
 

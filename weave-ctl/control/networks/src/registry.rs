@@ -15,13 +15,15 @@ use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
-use weave_types::network::{self, Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State};
+use weave_types::network::{
+    self, Entry, Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State,
+};
 
 use crate::arbiter::Arbiter;
 use crate::channel::{Definition, Message, Record, Records};
 use crate::holds::Holds;
 use crate::limits::Limits;
-use crate::pool::{Pool, Subnets, is_subnet_of};
+use crate::pool::{Pool, Subnets, is_subnet};
 use crate::requests::{Answer, RETRY_INTERVAL, Request, Requests};
 use crate::{NetworkError, reserve, table};
 
@@ -40,14 +42,22 @@ pub struct Config {
 }
 
 impl Config {
-    fn pool(&self) -> Option<Cidr> {
-        network::pool(self.range, self.default_subnet)
+    /// Returns a table with these networks.
+    fn table(&self, has_host_keys: bool, entries: Vec<Entry>) -> Networks {
+        let pool = network::pool(self.range, self.default_subnet, has_host_keys);
+        let table = Networks::new(pool, self.ipv6, entries);
+        if has_host_keys {
+            table.with_external(self.range)
+        } else {
+            table
+        }
     }
 
-    /// Returns the addresses that networks may have. A host without a pool still keeps the others' networks apart.
-    fn bounds(&self) -> Option<Cidr> {
+    /// Returns whether a record's network counts. A host whose default subnet is too large still keeps the others' networks apart.
+    fn accepts(&self, table: &Networks, subnet: Cidr) -> bool {
         let upper_half = || network::halves(self.range).map(|[_, upper]| upper);
-        self.pool().or_else(upper_half)
+        let half = network::free_half(self.range, self.default_subnet).or_else(upper_half);
+        is_subnet(subnet) && (table.admits(subnet) || half.is_some_and(|half| half.includes(subnet)))
     }
 }
 
@@ -98,10 +108,16 @@ impl View<'_> {
             .map_or(Ok(()), |limits| limits.check(host, network, others))
     }
 
-    /// Returns the host that decides about a subnet of the pool.
+    /// Returns the host that decides about a subnet; `None` if no network can have that.
     pub(crate) fn arbiter(&self, subnet: Cidr) -> Option<PeerName> {
-        let pool = self.pool.filter(|pool| is_subnet_of(subnet, pool.0))?;
-        self.ring?.owner(pool.slot_at(subnet.addr).addr)
+        let ring = self.ring.filter(|ring| ring.range.contains(subnet.addr))?;
+        if !is_subnet(subnet) || !self.table.admits(subnet) {
+            return None;
+        }
+        match self.pool {
+            Some(pool) if pool.0.includes(subnet) => ring.owner(pool.slot_at(subnet.addr).addr),
+            _ => ring.owner(subnet.addr),
+        }
     }
 
     /// Returns a network whose subnet overlaps this one.
@@ -168,9 +184,10 @@ impl Registry {
 
     /// Sets the members of a locked cluster.
     pub fn set_members(&mut self, now: Now, members: Arc<Members>) {
-        self.limits = self.config.bounds().map(|bounds| Limits {
+        let pool = network::pool(self.config.range, self.config.default_subnet, true);
+        self.limits = pool.map(|pool| Limits {
             members,
-            pool: Pool(bounds),
+            pool: Pool(pool),
         });
         self.rebuild_table();
         self.poll_at = Some(now);
@@ -192,12 +209,6 @@ impl Registry {
         std::mem::take(&mut self.is_table_new).then(|| Arc::clone(&self.table))
     }
 
-    /// Returns the half of the allocation range that has networks; `None` while there are none.
-    #[must_use]
-    pub fn used_half(&self) -> Option<Cidr> {
-        self.table.all().first().and(self.config.bounds())
-    }
-
     /// Returns the records to save, with `None` for those to remove.
     pub fn take_unsaved(&mut self) -> Vec<(PeerName, Option<Record>)> {
         let hosts = std::mem::take(&mut self.unsaved).into_iter();
@@ -211,7 +222,7 @@ impl Registry {
     /// # Errors
     /// If a network is outside this host's scope, or is to be removed and does not exist.
     pub fn request(&mut self, now: Now, id: RequestId, request: Request) -> Result<(), NetworkError> {
-        if let Request::Hold(NetworkSpec { name, .. }, _) = &request
+        if let Request::Hold(NetworkSpec { name, .. }, ..) = &request
             && let Some(limits) = &self.limits
         {
             limits.check_scope(self.config.name, name)?;
@@ -302,7 +313,7 @@ impl Registry {
         View {
             own: self.config.name,
             range: self.config.range,
-            pool: self.config.pool().map(Pool),
+            pool: self.table.pool().map(Pool),
             table: Arc::clone(&self.table),
             taken: Arc::clone(&self.taken),
             ring: allocator.current_ring(),
@@ -315,10 +326,7 @@ impl Registry {
     fn recover(&mut self, now: Now, allocator: &Allocator) {
         for used in self.records.take_recovered().into_iter().take(MAX_NETWORKS) {
             let subnet = used.definition.network.subnet;
-            let is_valid = self
-                .config
-                .bounds()
-                .is_some_and(|bounds| is_subnet_of(subnet, bounds));
+            let is_valid = self.config.accepts(&self.table, subnet);
             if is_valid && allocator.addresses_in_use().any(|cidr| cidr.network() == subnet) {
                 // A network that this host knows itself takes precedence.
                 let _ = self.holds.hold(now, used.definition, &Holder::Addresses);
@@ -354,20 +362,14 @@ impl Registry {
             .holds
             .follow_addresses(now, &self.table, allocator.addresses_in_use());
         let mut occupied = BTreeSet::new();
-        // Clusters without networks gossip nothing.
-        if let Some(pool) = self.config.pool().or(self.used_half()) {
-            for cidr in others.into_iter().filter(|cidr| pool.range().contains(cidr.addr)) {
-                // A container from before the default subnet was made smaller has the whole range as its subnet.
-                let spans_pool = cidr.prefix_len < pool.prefix_len;
-                occupied.insert(if spans_pool {
-                    Cidr {
-                        prefix_len: 32,
-                        ..cidr
-                    }
-                } else {
-                    cidr.network()
-                });
-            }
+        for cidr in others {
+            let single = Cidr {
+                prefix_len: 32,
+                ..cidr
+            };
+            // A subnet may also span the pool, as that of a container from before the default subnet was made smaller does.
+            let mut candidates = [cidr.network(), single].into_iter();
+            occupied.extend(candidates.find(|subnet| self.table.admits(*subnet)));
         }
         let is_admin = self
             .limits
@@ -405,15 +407,14 @@ impl Registry {
             _ => Some(Cow::Borrowed(record)),
         };
         let records = Vec::from_iter(self.records.all().filter_map(credible));
-        let entries = table::entries(
-            records.iter().map(AsRef::as_ref),
-            self.config.bounds(),
-            self.config.name,
-        );
+        let has_host_keys = self.limits.is_some();
+        let empty = self.config.table(has_host_keys, Vec::new());
+        let accepts = |subnet| self.config.accepts(&empty, subnet);
+        let entries = table::entries(records.iter().map(AsRef::as_ref), accepts, self.config.name);
         let subnets = entries.iter().map(|entry| entry.network.subnet);
         let occupied = records.iter().flat_map(|record| &record.occupied);
         self.taken = Arc::new(subnets.chain(occupied.copied()).collect());
-        let table = Networks::new(self.config.pool(), self.config.ipv6, entries);
+        let table = self.config.table(has_host_keys, entries);
         if table != *self.table {
             log_new_conflicts(&self.table, &table);
             self.table = Arc::new(table);

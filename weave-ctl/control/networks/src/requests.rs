@@ -9,13 +9,14 @@ use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 use weave_types::network::{Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, User};
+use weave_types::routes::Route;
 
 use crate::arbiter::Verdict;
 use crate::channel::{Definition, Message};
 use crate::error::{NetworkError, check_spec};
 use crate::holds::Holds;
 use crate::limits::Limits;
-use crate::pool::{Pool, is_subnet_of};
+use crate::pool::{Pool, is_subnet};
 use crate::registry::View;
 
 /// Interval at which a request repeats its message.
@@ -37,8 +38,8 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Request about a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Finds or creates a network, and adds the holder.
-    Hold(NetworkSpec, Holder),
+    /// Finds or creates a network, and adds the holder. An external subnet must overlap none of these routes of the host.
+    Hold(NetworkSpec, Holder, Vec<Route>),
     /// Takes a holder from all networks of this host.
     Release(Holder),
     /// Ends a network on all hosts, unless it is in use.
@@ -206,15 +207,19 @@ impl Pending {
                 Ok(Step::Done(None))
             }
             Request::Remove(name) => self.remove(now, view, name),
-            Request::Hold(spec, holder) => {
+            Request::Hold(spec, holder, routes) => {
                 let Some(definition) = holds
                     .pinned(&spec, &holder)
                     .or_else(|| self.find(view, &spec.name))
                 else {
-                    return self.create(now, view, responds, &spec);
+                    return self.create(now, view, responds, &spec, &routes);
                 };
                 let network = definition.network.clone();
                 check_spec(&spec, &network)?;
+                if !holds.has(&network) {
+                    check_routes(view, network.subnet, &routes)?;
+                    check_accepted(view, &spec, &network)?;
+                }
                 view.check_limits(view.own, &network, std::iter::empty())?;
                 holds.hold(now, definition, &holder)?;
                 Ok(Step::Done(Some(network)))
@@ -224,15 +229,16 @@ impl Pending {
 
     /// Returns the network that a name stands for, from the table or from an arbiter.
     fn find(&self, view: &View<'_>, name: &NetworkName) -> Option<Definition> {
-        let Pool(pool) = view.pool?;
+        view.pool?;
         if let Some(entry) = view.table.named(name.as_str()) {
             return Some(entry.into());
         }
         let granted = self.search.granted.clone();
         // The arbiter's word is not enough to put containers into the subnet of another network.
         let is_free = |subnet| view.limits.is_none() || view.overlapping(subnet).is_none();
-        granted
-            .filter(|granted| is_subnet_of(granted.network.subnet, pool) && is_free(granted.network.subnet))
+        granted.filter(|granted| {
+            view.arbiter(granted.network.subnet).is_some() && is_free(granted.network.subnet)
+        })
     }
 
     fn create(
@@ -241,12 +247,14 @@ impl Pending {
         view: &View<'_>,
         responds: Responds<'_>,
         spec: &NetworkSpec,
+        routes: &[Route],
     ) -> Result<Step, NetworkError> {
         let pool = view.pool.ok_or(NetworkError::NoPool(view.range))?;
         if let Some(subnet) = spec.subnet {
             check_given(view, pool, subnet)?;
+            check_routes(view, subnet, routes)?;
             // Only Docker can tell that the containers in a subnet were on this network.
-            if view.taken.has(subnet) && !matches!(self.request, Request::Hold(_, Holder::Docker(_))) {
+            if view.taken.has(subnet) && !matches!(self.request, Request::Hold(_, Holder::Docker(_), _)) {
                 return Err(NetworkError::Occupied(subnet));
             }
         }
@@ -269,7 +277,7 @@ impl Pending {
             }
             Some(subnet) if view.owners(subnet).all(responds) => subnet,
             Some(subnet) => return Err(NetworkError::Unconfirmed(subnet)),
-            None => self.search.choose(view, pool, responds, &spec.name)?,
+            None => self.search.choose(view, pool, responds, &spec.name, routes)?,
         };
         let arbiter = view.arbiter(subnet).ok_or(NetworkError::NoRing)?;
         let network = Network {
@@ -333,6 +341,7 @@ impl Search {
         pool: Pool,
         responds: Responds<'_>,
         name: &NetworkName,
+        routes: &[Route],
     ) -> Result<Cidr, NetworkError> {
         let mut slots = pool.slots_for(name);
         slots.retain(|slot| !view.taken.overlaps(*slot) && !self.refused.contains(slot));
@@ -342,7 +351,13 @@ impl Search {
             let is_doubtful = !view.owners(*slot).all(responds);
             let is_slow = self.prefers_own && view.arbiter(*slot) != Some(view.own);
             let distrust = |limits: &Limits| view.owners(*slot).map(|owner| limits.distrust(owner)).max();
-            (is_doubtful, is_slow, view.limits.as_ref().map(distrust))
+            let is_routed = check_routes(view, *slot, routes).is_err();
+            (
+                is_routed,
+                is_doubtful,
+                is_slow,
+                view.limits.as_ref().map(distrust),
+            )
         };
         slots
             .into_iter()
@@ -353,11 +368,18 @@ impl Search {
 
 /// Checks the subnet that the user has given for a new network.
 fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), NetworkError> {
-    if !is_subnet_of(subnet, subnet) {
+    if !is_subnet(subnet) {
         return Err(NetworkError::InvalidSubnet(subnet));
     }
-    if !is_subnet_of(subnet, pool) {
-        return Err(NetworkError::OutsidePool { subnet, pool });
+    if !view.table.admits(subnet) {
+        let range = view.range;
+        return Err(if range.overlaps(subnet) {
+            NetworkError::OverlapsDefault { subnet, range, pool }
+        } else if view.limits.is_none() {
+            NetworkError::OutsidePool { subnet, pool }
+        } else {
+            NetworkError::Reserved(subnet)
+        });
     }
     if let Some(network) = view.overlapping(subnet) {
         let network = network.clone();
@@ -365,6 +387,36 @@ fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), Ne
     }
     if !view.is_available(subnet) {
         return Err(NetworkError::Occupied(subnet));
+    }
+    Ok(())
+}
+
+/// Checks that an external subnet hides no destination of this host. The allocation range was checked at the launch.
+fn check_routes(view: &View<'_>, subnet: Cidr, routes: &[Route]) -> Result<(), NetworkError> {
+    // VPNs write their default route as two halves.
+    let mut specific = routes.iter().filter(|route| route.destination.prefix_len >= 8);
+    match specific.find(|route| route.destination.overlaps(subnet)) {
+        Some(route) if view.table.is_external(subnet) => {
+            let route = route.clone();
+            Err(NetworkError::Routed { subnet, route })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that the user or an admin has accepted a subnet outside the pool. A member could otherwise take a network's name first,
+/// with the addresses of a server that its containers use.
+fn check_accepted(view: &View<'_>, spec: &NetworkSpec, network: &Network) -> Result<(), NetworkError> {
+    let entries = view.table.all().iter().filter(|entry| entry.network == *network);
+    let is_admin = |user: &User| {
+        view.limits
+            .as_ref()
+            .is_some_and(|limits| limits.is_admin(user.peer))
+    };
+    let has_admin = entries.flat_map(|entry| &entry.users).any(is_admin);
+    let is_arbitrary = view.table.is_external(network.subnet) && !view.table.is_in_pool(network.subnet);
+    if is_arbitrary && spec.subnet.is_none() && !has_admin {
+        return Err(NetworkError::NotAccepted(network.clone()));
     }
     Ok(())
 }

@@ -8,12 +8,12 @@ use weave_types::name::PeerName;
 use weave_types::network::{Entry, MAX_NETWORKS, Network, State, User};
 
 use crate::channel::{Definition, Record};
-use crate::pool::{Subnets, is_subnet_of};
+use crate::pool::Subnets;
 
-/// Returns the networks within `bounds` that the records name. `own` is this host.
+/// Returns the networks that the records name, as far as `accepts` their subnets. `own` is this host.
 pub(crate) fn entries<'a>(
     records: impl Iterator<Item = &'a Record>,
-    bounds: Option<Cidr>,
+    accepts: impl Fn(Cidr) -> bool,
     own: PeerName,
 ) -> Vec<Entry> {
     let mut entries: BTreeMap<&Network, Entry> = BTreeMap::new();
@@ -45,9 +45,7 @@ pub(crate) fn entries<'a>(
     }
     let mut entries = Vec::from_iter(entries.into_values());
     // This host's networks stay apart whatever its options or other hosts say.
-    entries.retain(|entry| {
-        !entry.local.is_empty() || bounds.is_some_and(|bounds| is_subnet_of(entry.network.subnet, bounds))
-    });
+    entries.retain(|entry| !entry.local.is_empty() || accepts(entry.network.subnet));
     for entry in &mut entries {
         entry.created = confirmed.get(&entry.network).copied().unwrap_or(entry.created);
     }
@@ -102,7 +100,9 @@ mod tests {
             record(6, 0, "takes-the-default-network", "10.32.0.0/13"),
             record(7, 0, "has-host-bits", "10.40.0.1/22"),
         ];
-        let entries = entries(records.iter(), "10.40.0.0/13".parse().ok(), records[0].peer);
+        let pool: Cidr = "10.40.0.0/13".parse().unwrap();
+        let accepts = |subnet| crate::pool::is_subnet(subnet) && pool.includes(subnet);
+        let entries = entries(records.iter(), accepts, records[0].peer);
         let states = Vec::from_iter(entries.iter().map(|entry| (entry.state, entry.users.len())));
         assert_eq!(
             states,

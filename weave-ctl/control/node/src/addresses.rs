@@ -33,8 +33,6 @@ struct Layout {
 /// Allocator of this host.
 pub(crate) struct Addresses {
     allocator: Allocator,
-    /// Address range of the whole cluster.
-    range: Cidr,
     /// Requests that wait for the allocator, each with whether its address is told before it is saved.
     waiting: BTreeMap<RequestId, Timing>,
     /// Parts of the range that this host owned when it was last asked.
@@ -44,10 +42,9 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    pub(crate) fn new(allocator: Allocator, range: Cidr) -> Self {
+    pub(crate) fn new(allocator: Allocator) -> Self {
         Self {
             allocator,
-            range,
             waiting: BTreeMap::new(),
             own_ranges: Vec::new(),
             layout: None,
@@ -70,8 +67,11 @@ impl Addresses {
 
     /// Returns the addresses of an owner in all subnets, including those that it has lost to another host.
     pub(crate) fn of(&self, owner: &str) -> Vec<Cidr> {
-        let lost = self.allocator.lookup_lost(owner, Some(self.range));
-        [self.allocator.addresses_of(owner), &lost].concat()
+        let mut all = self.allocator.addresses_of(owner).to_vec();
+        for subnet in self.allocator.managed() {
+            all.extend(self.allocator.lookup_lost(owner, Some(subnet)));
+        }
+        all
     }
 
     pub(crate) fn cancel(&mut self, request: RequestId) {

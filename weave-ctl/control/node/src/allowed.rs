@@ -45,6 +45,7 @@ impl Sources<'_> {
             allowed.grants.extend(granted.map(|prefix| (host.name, prefix)));
             let hidden = self
                 .foreign_subnets(host)
+                .chain(self.unused_subnets(host))
                 .flat_map(|subnet| self.both_families(subnet));
             allowed.hidden.extend(hidden.map(|prefix| (host.name, prefix)));
         }
@@ -68,7 +69,8 @@ impl Sources<'_> {
         for hole in self
             .allocator
             .into_iter()
-            .flat_map(|one| self.both_families(one.allocation_range()))
+            .flat_map(Allocator::managed)
+            .flat_map(|subnet| self.both_families(subnet))
         {
             parts = parts.into_iter().flat_map(|part| without(part, hole)).collect();
         }
@@ -85,6 +87,13 @@ impl Sources<'_> {
             .flatten();
         let foreign = networks.filter(|entry| !host.may_use_network(entry.network.name.as_str()));
         foreign.map(|entry| entry.network.subnet)
+    }
+
+    /// Returns the subnets of this host's external networks that another host doesn't use, and so wouldn't keep apart.
+    fn unused_subnets(&self, host: &Host) -> impl Iterator<Item = Cidr> {
+        let external = self.networks.external();
+        let unused = external.filter(|entry| entry.users.iter().all(|user| user.peer != host.name));
+        unused.map(|entry| entry.network.subnet)
     }
 
     /// Returns the floating addresses. Only the hosts that were granted one may use it, whichever member gets it in the ring.

@@ -152,21 +152,26 @@ pub enum Output {
 pub enum AddressUse {
     /// All, as the host is permanent.
     Unlimited,
-    /// The host may use only `ranges` of the allocation range, and only until `until`, a [`Time::since_boot`].
-    Leased { until: Duration, ranges: Vec<Range> },
+    /// The host may use only `ranges` of the subnets in `managed`, and only until `until`, a [`Time::since_boot`].
+    Leased {
+        until: Duration,
+        ranges: Vec<Range>,
+        managed: Vec<Cidr>,
+    },
     /// None, as the host is ephemeral and has no lease.
     Forbidden,
 }
 
 impl AddressUse {
-    /// Returns whether an address may be used. `range` is the allocation range.
+    /// Returns whether an address may be used.
     #[must_use]
-    pub fn allows(&self, range: Option<Cidr>, address: IpAddr) -> bool {
-        match (self, address, range) {
-            (Self::Forbidden, ..) => false,
-            (Self::Leased { ranges, .. }, IpAddr::V4(address), Some(range)) => {
+    pub fn allows(&self, address: IpAddr) -> bool {
+        match (self, address) {
+            (Self::Forbidden, _) => false,
+            (Self::Leased { ranges, managed, .. }, IpAddr::V4(address)) => {
                 let address = u32::from(address);
-                !range.range().contains(address) || ranges.iter().any(|own| own.contains(address))
+                let is_managed = managed.iter().any(|subnet| subnet.range().contains(address));
+                !is_managed || ranges.iter().any(|own| own.contains(address))
             }
             _ => true,
         }

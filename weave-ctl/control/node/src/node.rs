@@ -232,7 +232,7 @@ impl Node {
             if identity.had_ring {
                 allocator.set_had_ring();
             }
-            Addresses::new(allocator, addresses.range)
+            Addresses::new(allocator)
         });
         let domain = config.domain.as_ref();
         let mut ranges = Vec::from_iter(config.addresses.iter().map(|addresses| addresses.range.into()));

@@ -101,7 +101,8 @@ impl NodeHandle {
     /// # Errors
     /// If the network exists with other properties, no subnet can be had, or the disk fails.
     pub async fn hold_network(&self, spec: NetworkSpec, holder: Holder) -> Result<Network, RequestError> {
-        self.change_networks(weave_networks::Request::Hold(spec, holder))
+        let routes = weave_types::routes::read().map_err(RequestError::internal)?;
+        self.change_networks(weave_networks::Request::Hold(spec, holder, routes))
             .await
     }
 

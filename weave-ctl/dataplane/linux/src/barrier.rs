@@ -70,11 +70,9 @@ fn sources(bridges: &Bridges, exposed: &[Exposed]) -> Vec<(IpNetwork, Verdict)> 
         };
         sources.push((subnet.network, verdict));
     }
-    sources.extend(
-        bridges
-            .overlay_sources()
-            .map(|network| (network, Verdict::PassIfMarked)),
-    );
+    for network in bridges.overlay_sources(exposed.iter().flat_map(|one| &one.named)) {
+        sources.push((network, Verdict::PassIfMarked));
+    }
     sources
 }
 

@@ -39,15 +39,27 @@ pub struct NamedSubnet {
     pub internal: bool,
 }
 
-/// Returns the named networks that the subnet of an IPv4 address overlaps.
+impl NamedSubnet {
+    fn overlaps(&self, cidr: IpNetwork) -> bool {
+        self.subnet.contains(cidr.ip()) || cidr.contains(self.subnet.ip())
+    }
+}
+
+/// Returns the named networks that the subnet of an IPv4 address overlaps, and the external ones. The containers of those must
+/// not pass for clients behind a router.
 #[must_use]
 pub fn named_subnets(cidr: IpNetwork, networks: &Networks) -> BTreeSet<NamedSubnet> {
-    let all = networks.in_force().map(|entry| NamedSubnet {
-        subnet: entry.network.subnet.into(),
-        internal: entry.network.internal,
-    });
-    all.filter(|named| named.subnet.contains(cidr.ip()) || cidr.contains(named.subnet.ip()))
-        .collect()
+    let mut all = BTreeSet::new();
+    for network in networks.in_force().map(|entry| &entry.network) {
+        let named = NamedSubnet {
+            subnet: network.subnet.into(),
+            internal: network.internal,
+        };
+        if named.overlaps(cidr) || cidr.is_ipv4() && networks.is_external(network.subnet) {
+            all.insert(named);
+        }
+    }
+    all
 }
 
 /// Address of the bridge.
@@ -59,7 +71,7 @@ pub struct Exposed {
     pub masquerade: bool,
     /// Purposes for which the address is needed.
     pub uses: BTreeSet<Use>,
-    /// Named networks to which the address gives the host a route. They are saved, because a daemon restores the address
+    /// The [`named_subnets`] of the address. They are saved, because a daemon restores the address
     /// before it knows the networks.
     #[serde(default)]
     pub named: BTreeSet<NamedSubnet>,
@@ -75,6 +87,12 @@ impl Exposed {
             uses: [purpose].into(),
             named: BTreeSet::new(),
         }
+    }
+
+    /// Returns whether the address gives the host a route to a named network.
+    #[must_use]
+    pub fn leads_to_named_network(&self) -> bool {
+        self.named.iter().any(|named| named.overlaps(self.cidr))
     }
 
     /// Returns the named network that the address is on.

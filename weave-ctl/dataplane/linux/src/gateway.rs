@@ -110,11 +110,19 @@ pub struct Bridges {
 
 impl Bridges {
     /// Returns the source networks that are on the overlay itself, as opposed to behind a container that is a router.
-    pub(crate) fn overlay_sources(&self) -> impl Iterator<Item = IpNetwork> {
+    pub(crate) fn overlay_sources<'a>(
+        &self,
+        named: impl IntoIterator<Item = &'a NamedSubnet>,
+    ) -> Vec<IpNetwork> {
+        let mut external = BTreeSet::from_iter(named.into_iter().map(|named| named.subnet));
+        external.retain(|subnet| !self.ranges.iter().any(|range| range.contains(subnet.ip())));
         let link_local = ["169.254.0.0/16", "::/128", "fe80::/10"]
             .into_iter()
             .flat_map(str::parse);
-        link_local.chain(self.ranges.iter().copied())
+        link_local
+            .chain(self.ranges.iter().copied())
+            .chain(external)
+            .collect()
     }
 }
 
@@ -265,7 +273,7 @@ impl Table<'_> {
         }
         let ip = self.family;
         let mut rules = String::new();
-        for range in self.bridges.overlay_sources() {
+        for range in self.bridges.overlay_sources(&self.named) {
             if nft::family(range.is_ipv6()) == ip {
                 let _ = writeln!(rules, "{ip} saddr {range} drop");
             }

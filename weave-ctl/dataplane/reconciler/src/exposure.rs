@@ -62,8 +62,6 @@ pub(crate) struct Exposure {
     traffic_rules: TrafficRules,
     /// Range that gives the bridge IPv6 addresses.
     ipv6: Option<Ipv6Range>,
-    /// Allocation range.
-    range: Option<Cidr>,
     /// Addresses that this host may use. The others stay in the list, but not on the bridge.
     allowed: watch::Sender<AddressUse>,
     /// Exposed addresses, without the IPv6 addresses that are derived from the IPv4 ones.
@@ -125,7 +123,6 @@ impl Exposure {
             traffic_rules: traffic_rules.clone(),
             store: Arc::clone(store),
             ipv6: config.ipv6,
-            range: config.range,
             allowed: watch::Sender::new(AddressUse::Unlimited),
             list: Mutex::new(list.clone()),
             published: watch::Sender::new(list.clone()),
@@ -172,7 +169,7 @@ impl Exposure {
     }
 
     fn may_use(&self, address: IpNetwork) -> bool {
-        self.allowed.borrow().allows(self.range, address.ip())
+        self.allowed.borrow().allows(address.ip())
     }
 
     /// Takes the addresses from the bridge that an ephemeral host may not use, and puts back those that it may use again.
@@ -461,6 +458,6 @@ impl Exposure {
 
 /// Returns whether the bridge may have an address. Without its `rules`, the address would admit everybody.
 fn may_exist(address: &Exposed, rules: &str) -> bool {
-    let is_open = address.uses.contains(&Use::Expose) && address.named.is_empty();
+    let is_open = address.uses.contains(&Use::Expose) && !address.leads_to_named_network();
     is_open || !gateway::listed_uses(rules, address.cidr).is_empty()
 }

@@ -76,7 +76,7 @@ impl Isolation {
         if self.forgotten.is_empty() {
             return known;
         }
-        let all = [known.all(), &self.forgotten].concat();
+        let all = known.in_force().chain(&self.forgotten).cloned().collect();
         Arc::new(Networks::new(known.pool(), known.ipv6(), all))
     }
 

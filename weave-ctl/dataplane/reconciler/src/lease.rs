@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use weave_linux::link::Link;
 use weave_node::AddressUse;
-use weave_types::address::Cidr;
 
 use crate::overlays::Overlays;
 
@@ -45,10 +44,10 @@ impl Lease {
         self.is_given_up = true;
     }
 
-    /// Returns whether a port has to be closed; `None` if that is not known yet. `range` is the allocation range.
-    pub(crate) fn forbids(&self, range: Option<Cidr>, port: &Link) -> Option<bool> {
+    /// Returns whether a port has to be closed; `None` if that is not known yet.
+    pub(crate) fn forbids(&self, port: &Link) -> Option<bool> {
         let allowed = self.allowed.as_ref()?;
-        let is_foreign = |address: &IpAddr| !allowed.allows(range, *address);
+        let is_foreign = |address: &IpAddr| !allowed.allows(*address);
         let has_foreign = || {
             port.identity()
                 .is_some_and(|identity| identity.addrs.iter().any(is_foreign))

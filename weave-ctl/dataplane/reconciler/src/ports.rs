@@ -365,7 +365,7 @@ impl Ports {
     pub(crate) async fn close_forbidden(&mut self, host: &Shared) -> anyhow::Result<()> {
         for link in host.nl.links().await? {
             let is_open = link.up && self.hairpin.contains_key(&link.index);
-            if is_open && self.lease.forbids(host.config.range, &link) == Some(true) {
+            if is_open && self.lease.forbids(&link) == Some(true) {
                 self.closed.insert(link.index);
                 close_without_lease(host, &link).await?;
             }
@@ -394,7 +394,7 @@ impl Ports {
         self.reopen_at = None;
         for link in links.iter().filter(|link| !link.is_unfinished) {
             let was_closed = closed.contains(&link.index);
-            let is_forbidden = self.lease.forbids(host.config.range, link);
+            let is_forbidden = self.lease.forbids(link);
             if self.admitting.contains_key(&link.index) {
                 if was_closed {
                     self.closed.insert(link.index);

@@ -12,8 +12,17 @@ impl Report {
     #[must_use]
     pub fn network_pool(&self) -> Option<(Cidr, u8)> {
         let ipam = self.ipam.as_ref()?;
-        let pool = network::pool(ipam.range.parse().ok()?, ipam.default_subnet.parse().ok()?)?;
-        let used: u64 = self.networks.iter().map(|network| network.subnet.size()).sum();
+        let has_host_keys = self.cluster.as_ref().is_some_and(|cluster| cluster.locked);
+        let pool = network::pool(
+            ipam.range.parse().ok()?,
+            ipam.default_subnet.parse().ok()?,
+            has_host_keys,
+        )?;
+        let inside = self
+            .networks
+            .iter()
+            .filter(|network| pool.includes(network.subnet));
+        let used: u64 = inside.map(|network| network.subnet.size()).sum();
         let by_size = used * 100 / pool.size();
         let by_count = (self.networks.len() * 100 / MAX_NETWORKS) as u64;
         Some((pool, by_size.max(by_count).min(100).try_into().ok()?))

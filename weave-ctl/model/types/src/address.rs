@@ -81,6 +81,18 @@ impl fmt::Display for Range {
 }
 
 impl Cidr {
+    /// Returns whether all addresses of the subnet `inner` are in this subnet.
+    #[must_use]
+    pub fn includes(self, inner: Self) -> bool {
+        self.prefix_len <= inner.prefix_len && (self.addr ^ inner.addr) & self.netmask() == 0
+    }
+
+    /// Returns whether two subnets have an address in common.
+    #[must_use]
+    pub fn overlaps(self, other: Self) -> bool {
+        self.includes(other) || other.includes(self)
+    }
+
     /// Returns the address without the prefix length.
     #[must_use]
     pub fn ip(&self) -> IpAddr {

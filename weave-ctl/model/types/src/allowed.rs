@@ -17,7 +17,7 @@ pub struct AllowedAddresses {
     pub grants: BTreeSet<(PeerName, IpNetwork)>,
     /// Broadcast addresses of the subnets that this host uses, or was granted.
     pub broadcasts: BTreeSet<Ipv4Addr>,
-    /// Prefixes of the named networks that are outside a host's scope. It gets no floods with a source address in them.
+    /// Prefixes of the named networks that are outside a host's scope, or external and not used by it. It gets no floods with a source address in them.
     pub hidden: BTreeSet<(PeerName, IpNetwork)>,
 }
 

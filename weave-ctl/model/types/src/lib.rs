@@ -14,6 +14,7 @@ pub mod name;
 pub mod network;
 pub mod path_table;
 pub mod paths;
+pub mod routes;
 pub mod socket_address;
 #[allow(unsafe_code, reason = "system calls")]
 pub mod sockopt;

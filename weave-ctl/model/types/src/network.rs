@@ -1,33 +1,68 @@
 //! Named networks: groups of containers, on any hosts, that reach only each other (control.md 11).
 //!
-//! Each named network has a subnet of the [`pool`], and an interface is on the networks whose subnets contain its
-//! addresses. All other addresses are on the *default network*, `weave`.
+//! Each named network has a subnet, and an interface is on the networks whose subnets contain its addresses. All other
+//! addresses are on the *default network*, `weave`.
+//!
+//! With host keys, a subnet can be *external*: outside the allocation range. Its addresses may mean something else to the
+//! hosts that don't use the network, so it is in force only on those that do.
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::address::{Address, Cidr};
+use crate::address::{Address, Cidr, Range};
 use crate::ipv6_range::Ipv6Range;
 use crate::name::PeerName;
+use crate::usable;
 
 /// Name of the default network, which no named network can have.
 pub const DEFAULT: &str = "weave";
 /// Maximum number of named networks in a cluster.
 pub const MAX_NETWORKS: usize = 4096;
+/// Addresses that a network can have: all below the multicast groups.
+pub const UNICAST: Range = Range {
+    start: 0,
+    end: Ipv4Addr::new(224, 0, 0, 0).to_bits(),
+};
 /// Maximum length of a name, in bytes.
 const MAX_NAME: usize = 128;
 
-/// Returns the addresses for named networks: the half of the allocation range that the default subnet is not in. `None`
-/// if the default subnet leaves no half free.
+/// Pool of a range that has no room for one.
+const EXTERNAL_POOL: Cidr = Cidr {
+    addr: Ipv4Addr::new(10, 48, 0, 0).to_bits(),
+    prefix_len: 13,
+};
+/// The same if the range has avoided 10.0.0.0/8, which the site then probably uses. No site routes it (RFC 2544).
+const FALLBACK_POOL: Cidr = Cidr {
+    addr: Ipv4Addr::new(198, 18, 0, 0).to_bits(),
+    prefix_len: 15,
+};
+
+/// Returns the *pool*, from which networks get their subnets unless the user gives one: the [`free_half`], or else an external
+/// one. `None` if that would take host keys.
 #[must_use]
-pub fn pool(range: Cidr, default_subnet: Cidr) -> Option<Cidr> {
-    let is_free = |half: &Cidr| !half.range().overlaps(default_subnet.range());
-    halves(range)?.into_iter().rfind(is_free)
+pub fn pool(range: Cidr, default_subnet: Cidr, has_host_keys: bool) -> Option<Cidr> {
+    let inside = free_half(range, default_subnet);
+    if inside.is_some() || !has_host_keys {
+        return inside;
+    }
+    let candidates = match Ipv4Addr::from(range.addr).octets() {
+        [10, ..] => [EXTERNAL_POOL, FALLBACK_POOL],
+        _ => [FALLBACK_POOL, EXTERNAL_POOL],
+    };
+    candidates.into_iter().find(|pool| !pool.overlaps(range))
+}
+
+/// Returns the half of the allocation range that the default subnet is not in, if there is one.
+#[must_use]
+pub fn free_half(range: Cidr, default_subnet: Cidr) -> Option<Cidr> {
+    halves(range)?
+        .into_iter()
+        .rfind(|half| !half.overlaps(default_subnet))
 }
 
 /// Returns the lower and the upper half of an allocation range; `None` if it is smaller than a /24.
@@ -181,9 +216,11 @@ pub struct Entry {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Networks {
     pool: Option<Cidr>,
+    /// Allocation range, if networks can be external.
+    range: Option<Cidr>,
     ipv6: Option<Ipv6Range>,
     entries: Vec<Entry>,
-    /// Subnets of [`Self::in_force`] in ascending order, each with its position in `entries`.
+    /// Subnets of [`Self::disjoint`] in ascending order, each with its position in `entries`.
     subnets: Vec<(Cidr, usize)>,
 }
 
@@ -207,10 +244,39 @@ impl Networks {
         subnets.sort_unstable();
         Self {
             pool,
+            range: None,
             ipv6,
             entries,
             subnets,
         }
+    }
+
+    /// Lets networks be external, that is, outside this allocation range.
+    #[must_use]
+    pub fn with_external(mut self, range: Cidr) -> Self {
+        self.range = Some(range);
+        self
+    }
+
+    /// Returns whether a subnet is outside the allocation range, in a cluster where networks can be.
+    #[must_use]
+    pub fn is_external(&self, subnet: Cidr) -> bool {
+        self.range.is_some_and(|range| !range.overlaps(subnet))
+    }
+
+    /// Returns whether a subnet lies within the [`pool`].
+    #[must_use]
+    pub fn is_in_pool(&self, subnet: Cidr) -> bool {
+        self.pool.is_some_and(|pool| pool.includes(subnet))
+    }
+
+    /// Returns whether a named network can have these addresses, as long as no other one has them.
+    #[must_use]
+    pub fn admits(&self, subnet: Cidr) -> bool {
+        let covers_pool = self.pool.is_some_and(|pool| subnet.includes(pool));
+        let is_usable =
+            || subnet.prefix_len >= 8 && subnet.addr < UNICAST.end && usable::subnet(subnet.into()).is_ok();
+        self.is_in_pool(subnet) || self.is_external(subnet) && !covers_pool && is_usable()
     }
 
     /// Returns the [`pool`] of this host.
@@ -231,9 +297,26 @@ impl Networks {
         &self.entries
     }
 
-    /// Returns the networks to which addresses belong on this host. Their subnets are disjoint: a [`State::Blocked`]
-    /// network is among them only if this host uses it, and then takes the place of those that it overlaps.
+    /// Returns the networks to which addresses belong on this host, ascending.
     pub fn in_force(&self) -> impl Iterator<Item = &Entry> {
+        self.disjoint().filter(|entry| self.applies(entry))
+    }
+
+    /// Returns the external networks that this host uses, ascending.
+    pub fn external(&self) -> impl Iterator<Item = &Entry> {
+        self.in_force()
+            .filter(|entry| self.is_external(entry.network.subnet))
+    }
+
+    /// Returns whether this host has to keep a network apart from all other addresses.
+    #[must_use]
+    pub fn applies(&self, entry: &Entry) -> bool {
+        !entry.local.is_empty() || !self.is_external(entry.network.subnet)
+    }
+
+    /// Returns the networks of the cluster, ascending, without those that overlap: a [`State::Blocked`] network is among them
+    /// only if this host uses it, and then takes the place of those that it overlaps.
+    pub fn disjoint(&self) -> impl Iterator<Item = &Entry> {
         self.subnets
             .iter()
             .filter_map(|(_, position)| self.entries.get(*position))
@@ -258,7 +341,7 @@ impl Networks {
         if !subnet.range().contains(addr) {
             return None;
         }
-        self.entries.get(*position)
+        self.entries.get(*position).filter(|entry| self.applies(entry))
     }
 }
 
@@ -288,7 +371,11 @@ mod tests {
             ("10.32.0.0/13", Some("10.40.0.0/13")),
             ("10.44.1.0/24", Some("10.32.0.0/13")),
         ] {
-            let found = pool("10.32.0.0/12".parse().unwrap(), default_subnet.parse().unwrap());
+            let found = pool(
+                "10.32.0.0/12".parse().unwrap(),
+                default_subnet.parse().unwrap(),
+                false,
+            );
             assert_eq!(found.map(|pool| pool.to_string()).as_deref(), expected);
         }
     }
@@ -311,6 +398,19 @@ mod tests {
             assert_eq!(name_at("10.40.1.7"), Some(expected));
             assert_eq!(name_at("10.40.4.0"), None);
             assert_eq!(name_at("10.39.255.255"), None);
+        }
+    }
+
+    #[test]
+    fn with_host_keys_a_full_range_has_an_external_pool() {
+        for (range, expected) in [
+            ("10.32.0.0/12", EXTERNAL_POOL),
+            ("10.0.0.0/8", FALLBACK_POOL),
+            ("172.30.0.0/16", FALLBACK_POOL),
+            ("198.18.0.0/16", EXTERNAL_POOL),
+        ] {
+            let range = range.parse().unwrap();
+            assert_eq!(pool(range, range, true), Some(expected), "{range}");
         }
     }
 }

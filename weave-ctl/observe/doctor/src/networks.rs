@@ -2,6 +2,7 @@
 
 use weave_api_types::Report;
 use weave_api_types::network::{NamedNetwork, NetworkState};
+use weave_types::address::Cidr;
 
 use super::{Code, Finding, View, list};
 
@@ -72,10 +73,10 @@ fn weave_net_hosts(view: &View<'_>) -> Option<Finding> {
 fn pool(report: &Report) -> Option<Finding> {
     let ipam = report.ipam.as_ref()?;
     let pool = report.network_pool();
-    let subnets = || report.networks.iter().map(|network| network.subnet);
-    let Some((pool, percent)) =
-        pool.filter(|(pool, _)| subnets().all(|subnet| pool.range().contains(subnet.addr)))
-    else {
+    let range: Cidr = ipam.range.parse().ok()?;
+    let subnets = report.networks.iter().map(|network| network.subnet);
+    let mut inside = subnets.filter(|subnet| range.includes(*subnet));
+    let Some((pool, percent)) = pool.filter(|(pool, _)| inside.all(|subnet| pool.includes(subnet))) else {
         let what = format!(
             "this host's default subnet {} is in the half of the range that named networks use",
             ipam.default_subnet

@@ -415,17 +415,18 @@ impl Attaching {
     }
 
     /// Returns the subnet of the active network with this name. One that has lost its subnet to another network gets a
-    /// new one.
+    /// new one, and an external one is put in force.
     async fn subnet_of(&self, name: &NetworkName) -> Result<Cidr, Error> {
         let node = &self.slot.state.control.node;
         let networks = node.networks();
-        if let Some(active) = networks.named(name.as_str()) {
+        let active = networks.named(name.as_str());
+        if let Some(active) = active.filter(|active| !networks.is_external(active.network.subnet)) {
             return Ok(active.network.subnet);
         }
-        let blocked = networks.all().iter().find(|entry| entry.network.name == *name);
-        let blocked = blocked.ok_or_else(|| Error::NoNetwork(name.clone()))?;
+        let known = active.or_else(|| networks.all().iter().find(|entry| entry.network.name == *name));
+        let known = known.ok_or_else(|| Error::NoNetwork(name.clone()))?;
         let spec = NetworkSpec {
-            internal: Some(blocked.network.internal),
+            internal: Some(known.network.internal),
             ..NetworkSpec::from(name.clone())
         };
         Ok(node.hold_network(spec, Holder::Addresses).await?.subnet)

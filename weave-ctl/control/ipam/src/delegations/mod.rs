@@ -20,6 +20,7 @@ use weave_mesh::records::{Limits, highest_timestamp};
 use weave_mesh::signing::Keys as _;
 use weave_types::address::{Address, Range};
 use weave_types::name::PeerName;
+use weave_types::network::UNICAST;
 
 pub use self::table::Assignment;
 use self::table::{Delegation, Signer, Table};
@@ -329,10 +330,7 @@ impl Delegations {
             }
             Content::Delegation { assignments } => {
                 let is_valid = |one: &Assignment| {
-                    one.range.size() > 0
-                        && of.start <= one.range.start
-                        && one.range.end <= of.end
-                        && one.version <= ceiling
+                    one.range.size() > 0 && one.range.end <= UNICAST.end.max(of.end) && one.version <= ceiling
                 };
                 let signed = self.records.values().filter(|one| one.by == by);
                 let size = signed.map(|one| one.line.len()).sum::<usize>() + line.len();

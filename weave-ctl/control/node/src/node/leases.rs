@@ -86,6 +86,7 @@ impl Node {
                 AddressUse::Leased {
                     until: self.leases.lessee.until(),
                     ranges: self.allocator().map(Allocator::our_ranges).unwrap_or_default(),
+                    managed: self.allocator().map(Allocator::managed).unwrap_or_default(),
                 }
             };
         }

@@ -96,6 +96,8 @@ impl Node {
                 if let Some(networks) = &mut self.gossip.parts.networks {
                     networks.set_members(time.now, members);
                 }
+                // The first table of allowed addresses must have the external networks.
+                self.output_networks();
             }
             if is_incomplete {
                 self.gossip.handle(time, mesh::Input::Reconcile);

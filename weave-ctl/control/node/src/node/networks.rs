@@ -110,7 +110,7 @@ impl Node {
         };
         addresses
             .allocator_mut()
-            .set_networks(Arc::clone(registry.table()), registry.used_half());
+            .set_networks(Arc::clone(registry.table()));
         if let Some(table) = registry.take_table() {
             self.is_allowed_stale = true;
             self.out.push(Output::Networks(table));

@@ -202,8 +202,11 @@ impl Policy {
     /// Returns the address space of a host, and its containers outside of that.
     fn networks_of(&self, context: &Context<'_>, world: &World, host: PeerName) -> Vec<IpNetwork> {
         let mut networks = Vec::new();
-        if let Some(ring) = context.allocator.map(|allocator| allocator.ring()) {
-            let owned = ring.within(ring.range).filter(|(_, entry)| entry.peer == host);
+        if let Some(allocator) = context.allocator {
+            let owned = allocator
+                .owned_ranges()
+                .into_iter()
+                .filter(|(_, owner)| *owner == host);
             for cidr in owned.flat_map(|(range, _)| range.cidrs()) {
                 networks.push(cidr.into());
                 networks.extend(

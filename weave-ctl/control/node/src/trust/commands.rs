@@ -392,7 +392,7 @@ impl Trust {
         };
         let used = around
             .networks
-            .in_force()
+            .disjoint()
             .filter(|entry| entry.users.iter().any(|user| user.peer == host.name));
         let used = used.map(|entry| entry.network.name.to_string());
         let answer = HostGrants {

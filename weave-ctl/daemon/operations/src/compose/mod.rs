@@ -147,7 +147,7 @@ fn pool(report: &Report) -> Result<Cidr, Failure> {
     let Some([lower, _]) = network::halves(range) else {
         bail!("The allocation range {range} is too small for named networks, which need a /24 or more.");
     };
-    network::pool(range, default_subnet).ok_or_else(|| {
+    network::free_half(range, default_subnet).ok_or_else(|| {
         failure!(
             "This cluster has no addresses for named networks: its default subnet is the whole range {range}.\n\
              Run this on every host (docs/reference/networks.md):\n  weave options set --ipalloc-default-subnet {lower}\n  weave restart"

@@ -162,7 +162,7 @@ impl<B: Backend> Plugin<B> {
         {
             known.add_subnet(&subnet.pool, &subnet.gateway, &subnet.aux_addresses);
             known.kind = match subnet.address_space.as_str() {
-                "weavelocal" | "weaveglobal" => known.kind_in(self.backend.networks().pool()),
+                "weavelocal" | "weaveglobal" => known.kind_in(&self.backend.networks()),
                 "LocalDefault" if self.can_look_up() => Kind::Unchecked,
                 _ => Kind::Foreign,
             };

@@ -15,7 +15,6 @@ use weave_types::ipv6_range::Ipv6Range;
 use super::Refusal;
 use super::backend::Backend;
 use super::driver::Plugin;
-use super::options;
 use super::server::Request;
 
 /// Time within which Docker creates the endpoint for an address that it has asked for.
@@ -203,8 +202,8 @@ impl<B: Backend> Plugin<B> {
     /// Holds the named network of a pool, if it has one. Returns the pool with the true subnet.
     async fn resolve(&self, pool: Pool) -> Result<Pool, Refusal> {
         let is_placeholder = matches!(pool, Pool::Placeholder(_));
-        let is_named = match (pool, self.backend.networks().pool()) {
-            (Pool::V4(subnet, _), Some(all)) => options::includes(all, subnet),
+        let is_named = match pool {
+            Pool::V4(subnet, _) => self.backend.networks().admits(subnet),
             _ => is_placeholder,
         };
         if is_named && self.networks.with_pool(pool).is_empty() {

@@ -6,6 +6,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use weave_api_types::Notice;
 use weave_types::address::Cidr;
+use weave_types::network::Networks;
 
 use super::options::{self, Kind, Known, NAME};
 use crate::client::{self, DockerError};
@@ -65,7 +66,7 @@ fn is_automatic(config: &Value, info: &Value) -> bool {
         return false;
     }
     let is_from = |base: Option<Cidr>, size: Option<u64>| {
-        size == Some(u64::from(subnet.prefix_len)) && base.is_some_and(|base| options::includes(base, subnet))
+        size == Some(u64::from(subnet.prefix_len)) && base.is_some_and(|base| Cidr::includes(base, subnet))
     };
     match info["DefaultAddressPools"].as_array() {
         Some(pools) if !pools.is_empty() => pools
@@ -90,12 +91,12 @@ impl Listed {
             .unwrap_or_default()
     }
 
-    /// Returns the record of the network. `drivers` are those of weave, and `pool` is that of named networks.
+    /// Returns the record of the network. `drivers` are those of weave.
     pub(super) async fn describe(
         &self,
         host: &str,
         drivers: &[String],
-        pool: Option<Cidr>,
+        table: &Networks,
     ) -> Result<Known, DockerError> {
         let mut known = self.properties();
         let allocator = self.ipam["Driver"].as_str().unwrap_or_default();
@@ -105,11 +106,11 @@ impl Listed {
                 known.kind = Kind::Duplicating;
             }
         } else if drivers.iter().any(|driver| driver == allocator) {
-            known.kind = known.kind_in(pool);
+            known.kind = known.kind_in(table);
         }
         // A named network whose pool is gone, as after a reset, must not become a part of the default network.
-        if matches!(known.kind, Kind::InPool | Kind::Default) && self.ipam["Options"][NAME].is_string() {
-            known.kind = Kind::InPool;
+        if matches!(known.kind, Kind::Named | Kind::Default) && self.ipam["Options"][NAME].is_string() {
+            known.kind = Kind::Named;
             known.held = known.subnets.first().copied();
         }
         Ok(known)
@@ -172,7 +173,9 @@ mod tests {
             ipam: json!({"Driver": "weavemesh", "Options": {"name": "shop"}, "Config": [{"Subnet": "10.40.0.0/22"}]}),
             ..Listed::default()
         };
-        let described = listed.describe("", &["weavemesh".to_owned()], None).await;
+        let described = listed
+            .describe("", &["weavemesh".to_owned()], &Networks::default())
+            .await;
         assert!(described.is_ok_and(|known| known.is_named()));
     }
 

@@ -63,9 +63,8 @@ pub(crate) enum Refusal {
     Overlap(Network),
     /// Default subnet.
     #[error(
-        "this network would not be separate from others, because the default network leaves no addresses for named \
-         networks. Give every host a smaller ipalloc-default-subnet (see 'Add a pool to an existing cluster' in \
-         docs/reference/networks.md). To share the default network instead, use the network weave, or give --subnet {0}"
+        "this network would not be separate from others, because that needs host keys here (see docs/reference/hosts.md). \
+         To share the default network instead, use the network weave, or give --subnet {0}"
     )]
     NoPool(Cidr),
     #[error("{0} is outside the network's subnet, which 'weave network ls' shows")]

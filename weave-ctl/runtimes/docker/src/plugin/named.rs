@@ -112,9 +112,10 @@ impl<B: Backend> Plugin<B> {
                 .await?;
             return self.offer(given.and(Some(asked)), Some(network));
         }
-        match self.backend.networks().pool() {
+        let table = self.backend.networks();
+        match table.pool() {
             Some(_) if given.is_none() => self.offer(None, None),
-            Some(pool) if options::includes(pool, subnet) => self.offer(Some(asked), None),
+            Some(_) if table.admits(subnet) => self.offer(Some(asked), None),
             None if given.is_none() && B::STANDBY => Err(Refusal::NotRunning),
             None if given.is_none() => Err(Refusal::NoPool(default)),
             _ => Ok(asked),
@@ -243,7 +244,7 @@ impl<B: Backend> Plugin<B> {
             Kind::Unchecked => Err(Refusal::Undescribed),
             Kind::Duplicating => Err(Refusal::DockerAllocator(known.name.unwrap_or_default())),
             Kind::Placeholder => self.hold(id, &known, known.held).await,
-            Kind::InPool => self.hold(id, &known, known.subnets.first().copied()).await,
+            Kind::Named => self.hold(id, &known, known.subnets.first().copied()).await,
         }
     }
 
@@ -283,9 +284,8 @@ impl<B: Backend> Plugin<B> {
 
     /// Checks that these addresses put an endpoint on the network that its Docker network stands for, and on no other.
     pub(super) async fn check_endpoint(&self, id: &str, addresses: &[Cidr]) -> Result<(), Refusal> {
-        let pool = self.backend.networks().pool();
-        let is_in_pool = pool.is_some_and(|pool| addresses.iter().any(|own| options::includes(pool, *own)));
-        if is_in_pool && self.can_look_up() && self.networks.get(id).is_none() {
+        let may_be_named = addresses.iter().any(|own| self.backend.networks().admits(*own));
+        if may_be_named && self.can_look_up() && self.networks.get(id).is_none() {
             self.look_up().await?;
         }
         let expected = self.settle(id).await?;
@@ -333,7 +333,7 @@ impl<B: Backend> Plugin<B> {
             if !one.is_of(&self.drivers) || saved.as_ref().is_some_and(|known| known.name.is_some()) {
                 continue;
             }
-            let mut described = one.describe(&self.docker, &self.drivers, pool).await?;
+            let mut described = one.describe(&self.docker, &self.drivers, &table).await?;
             if saved.is_some() {
                 self.networks.change(&one.id, |known| known.complete(described));
                 continue;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
 use weave_types::address::{Address, Cidr};
-use weave_types::network::NetworkSpec;
+use weave_types::network::{self, NetworkSpec};
 
 use super::Refusal;
 use super::ipam::Pool;
@@ -33,8 +33,8 @@ const INTERNAL: &str = "internal";
 pub(super) enum Kind {
     /// weave allocates them, in the default network.
     Default,
-    /// weave allocates them, in a subnet of the pool of named networks.
-    InPool,
+    /// weave allocates them, in a named network whose subnet Docker knows.
+    Named,
     /// weave allocates them, in a named network whose subnet Docker doesn't know.
     Placeholder,
     /// Another allocator does, in a subnet that the user or a swarm has planned.
@@ -79,20 +79,22 @@ impl Known {
             .extend(auxiliary.filter_map(|(_, value)| address(value.as_str()?)));
     }
 
-    /// Returns the kind of a network with weave's IPAM driver. `pool` is that of named networks.
-    pub(super) fn kind_in(&self, pool: Option<Cidr>) -> Kind {
-        let Some(pool) = pool else { return Kind::Default };
+    /// Returns the kind of a network with weave's IPAM driver.
+    pub(super) fn kind_in(&self, table: &network::Networks) -> Kind {
+        let Some(pool) = table.pool() else {
+            return Kind::Default;
+        };
         let has_gateway = self.gateway.is_some_and(|gateway| gateway != pool.addr);
-        match self.subnets.iter().find(|subnet| includes(pool, **subnet)) {
+        match self.subnets.iter().find(|subnet| table.admits(**subnet)) {
             Some(subnet) if has_gateway && (*subnet == pool || subnet.prefix_len == 32) => Kind::Placeholder,
-            Some(_) => Kind::InPool,
+            Some(_) => Kind::Named,
             None => Kind::Default,
         }
     }
 
     /// Returns whether the network is meant to be a named network.
     pub(super) fn is_named(&self) -> bool {
-        matches!(self.kind, Kind::InPool | Kind::Placeholder)
+        matches!(self.kind, Kind::Named | Kind::Placeholder)
     }
 
     /// Returns whether no container can start on the network until Docker has described it.
@@ -114,15 +116,10 @@ impl Known {
             Pool::Placeholder(gateway) => {
                 self.kind == Kind::Placeholder && self.gateway == Some(gateway.addr)
             }
-            Pool::V4(subnet, _) => self.kind == Kind::InPool && self.subnets.contains(&subnet),
+            Pool::V4(subnet, _) => self.kind == Kind::Named && self.subnets.contains(&subnet),
             Pool::V6(_) => false,
         }
     }
-}
-
-/// Returns whether all addresses of `inner` are in `outer`.
-pub(super) fn includes(outer: Cidr, inner: Cidr) -> bool {
-    outer.prefix_len <= inner.prefix_len && outer.range().contains(inner.addr)
 }
 
 /// Parses an IPv4 address, to which Docker may append a prefix length.

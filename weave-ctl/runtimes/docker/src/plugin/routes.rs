@@ -17,18 +17,9 @@ const MULTICAST: Cidr = Cidr {
 
 /// Returns the IPv4 subnets that the calling thread reaches without a gateway.
 pub(super) fn on_link() -> Vec<Cidr> {
-    let table = std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
-    table.lines().filter_map(parse_on_link).collect()
-}
-
-fn parse_on_link(line: &str) -> Option<Cidr> {
-    let field = |position: usize| u32::from_str_radix(line.split_whitespace().nth(position)?, 16).ok();
-    let destination = Cidr {
-        addr: u32::from_be(field(1)?),
-        prefix_len: field(7)?.count_ones().try_into().ok()?,
-    };
-    let gateway = field(2)?;
-    (gateway == 0 && destination.prefix_len > 0).then_some(destination)
+    let mut all = weave_types::routes::read().unwrap_or_default();
+    all.retain(|route| route.is_on_link);
+    all.iter().map(|route| route.destination).collect()
 }
 
 /// Endpoint that has the multicast route, by the path of its container's network namespace.

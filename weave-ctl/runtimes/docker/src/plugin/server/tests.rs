@@ -330,7 +330,7 @@ async fn a_failed_creation_leaves_no_holder_and_no_address() {
 async fn a_fault_is_cleared_as_soon_as_the_network_is_held() {
     let plugin = plugin(RecordingBackend::default())();
     let known = Known {
-        kind: Kind::InPool,
+        kind: Kind::Named,
         name: Some("shop".to_owned()),
         subnets: vec!["10.64.0.0/24".parse().unwrap()],
         ..Known::default()
