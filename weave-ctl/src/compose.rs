@@ -1,15 +1,15 @@
-//! `weave compose setup` (docs/reference/compose.md).
+//! `weave compose setup` and `undo` (docs/reference/compose.md).
 
 use std::path::PathBuf;
 
-use weave_operations::compose::{Selection, Setup, setup};
+use weave_operations::compose::{Choice, Selection, Services, Setup, setup, undo};
 
 use crate::{Env, Outcome, note, out, shell};
 
 /// Run a Docker Compose project on several hosts
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  weave compose setup\n  weave compose setup -f compose.yaml -f production.yaml"
+    after_help = "Examples:\n  weave compose setup proxy web\n  weave compose setup -f compose.yaml -f production.yaml db\n  weave compose undo"
 )]
 pub(crate) struct ComposeArgs {
     #[command(subcommand)]
@@ -20,8 +20,35 @@ pub(crate) struct ComposeArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Write the override file that puts the project's networks on weave
-    Setup(ProjectArgs),
+    /// Put the project's networks on weave, and choose the services that run on this host
+    Setup(SetupArgs),
+    /// Remove what setup has written
+    Undo(ProjectArgs),
+}
+
+#[derive(Debug, clap::Args)]
+struct SetupArgs {
+    /// Services that run on this host; without any, the last choice stays
+    #[arg(value_name = "SERVICE", group = "choice")]
+    services: Vec<String>,
+    /// Run all services on this host, even if they also run on others
+    #[arg(long, group = "choice")]
+    all: bool,
+    /// Run no service on this host
+    #[arg(long, group = "choice")]
+    none: bool,
+    #[command(flatten)]
+    project: ProjectArgs,
+}
+
+impl SetupArgs {
+    fn choice(&self) -> Option<Choice> {
+        if self.all {
+            return Some(Choice::All);
+        }
+        let names = Services::from_iter(self.services.clone());
+        (self.none || !names.is_empty()).then_some(Choice::Only(names))
+    }
 }
 
 // Accepted before the action, as Compose has them, and after it. A global option would lose the values on one side.
@@ -41,49 +68,86 @@ struct ProjectArgs {
     env_file: Vec<PathBuf>,
 }
 
-pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
-    let before = args.project;
-    let Action::Setup(after) = args.action;
-    let selection = Selection {
-        files: [before.file, after.file].concat(),
-        name: after.project_name.or(before.project_name),
-        directory: after.project_directory.or(before.project_directory),
-        env_files: [before.env_file, after.env_file].concat(),
-    };
-    let done = setup(&selection, env).await?;
-    for warning in &done.warnings {
-        // The project chooses parts of the text, which must not pass for further messages.
-        note(&format!("WARNING: {}", warning.replace('\n', "\n  ")));
+impl ProjectArgs {
+    fn followed_by(self, after: Self) -> Selection {
+        Selection {
+            files: [self.file, after.file].concat(),
+            name: after.project_name.or(self.project_name),
+            directory: after.project_directory.or(self.project_directory),
+            env_files: [self.env_file, after.env_file].concat(),
+        }
     }
-    out(&describe(&done));
+}
+
+pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
+    match args.action {
+        Action::Setup(after) => {
+            let choice = after.choice();
+            let done = setup(&args.project.followed_by(after.project), choice, env).await?;
+            for warning in &done.warnings {
+                // The project chooses parts of the text, which must not pass for further messages.
+                note(&format!("WARNING: {}", warning.replace('\n', "\n  ")));
+            }
+            out(&describe(&done));
+        }
+        Action::Undo(after) => {
+            let removed = undo(&args.project.followed_by(after)).await?;
+            if removed.is_empty() {
+                out("The project has no file of weave, so there is nothing to undo.\n");
+            } else {
+                out(&format!("Removed {}.\n", removed.join(" and ")));
+                out(
+                    "Next: 'docker compose down'. After that, 'up' starts all services on this host, without weave.\n",
+                );
+            }
+        }
+    }
     Ok(())
+}
+
+fn list(names: &Services) -> String {
+    if names.is_empty() {
+        return "none".to_owned();
+    }
+    Vec::from_iter(names.iter().map(String::as_str)).join(", ")
 }
 
 fn describe(done: &Setup) -> String {
     let compose = Vec::from_iter(done.compose.iter().map(|word| shell::quote(word))).join(" ");
-    let mut text = match &done.file {
-        Some(file) => format!("Wrote {}.\n", file.display()),
-        None => "The project has no network of its own to put on weave, so it needs no file.\n".to_owned(),
+    let mut text = match (&done.file, &done.env_file) {
+        (Some(file), None) => format!("Wrote {}.\n", file.display()),
+        (Some(file), Some(env_file)) => format!(
+            "Wrote {}, and a line in {} that loads it. Run Compose in the project's directory, not below it.\n",
+            file.display(),
+            env_file.display()
+        ),
+        (None, _) => {
+            "The project has no network of its own to put on weave, so it needs no file.\n".to_owned()
+        }
     };
     if !done.networks.is_empty() {
         text += &format!("  Networks on weave: {}\n", done.networks.join(", "));
     }
-    if let Some(list) = &done.file_list {
-        text += "Compose does not load this file by itself. Name it in every command, as below,\n";
-        text += &format!("or leave out -f and put this line into .env:\n  COMPOSE_FILE={list}\n");
+    text += &format!("  On this host:      {}\n", list(&done.here));
+    if !done.excluded.is_empty() {
+        text += &format!("  Not on this host:  {}\n", list(&done.excluded));
+    }
+    if !done.groups.is_empty() {
+        text += "Services that must stay together, because they share volumes or namespaces:\n";
+        text.extend(done.groups.iter().map(|group| format!("  {}\n", list(group))));
     }
     if done.needs_down {
         text += &format!(
             "Docker still has the project's old networks. Remove them first; named volumes stay:\n  {compose} down\n"
         );
     }
-    text += "Next, on each host, with the same files and project name:\n";
+    text += "Next:\n";
     text.extend(
         done.preparations
             .iter()
             .map(|command| format!("  {command}  # as root\n")),
     );
-    text + &format!("  {compose} up -d --no-deps SERVICE...\n")
+    text + &format!("  {compose} up -d\n")
 }
 
 #[cfg(test)]
@@ -93,13 +157,8 @@ mod tests {
     #[test]
     fn creating_a_network_is_marked_as_needing_root() {
         let done = Setup {
-            file: None,
-            networks: Vec::new(),
-            warnings: Vec::new(),
-            compose: Vec::new(),
-            file_list: None,
-            needs_down: false,
             preparations: vec!["weave network create edge".to_owned()],
+            ..Setup::default()
         };
         assert!(describe(&done).contains("weave network create edge  # as root\n"));
     }

@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
-use super::Selection;
+use super::placement::RECORD;
 use super::project::{Definitions, from_yaml};
+use super::{Selection, dotenv};
 use crate::Failure;
 
 /// Names of the main file, in the order in which Compose 2 and Compose 1 prefer them.
@@ -27,6 +28,8 @@ const MAIN_1: [&str; 4] = [
 ];
 /// Name of the file if it cannot be the one that Compose loads by itself.
 const SEPARATE: &str = "compose.weave.yaml";
+/// Variable with the files of a project.
+const LIST: &str = "COMPOSE_FILE";
 /// Start of the first line. A checksum of the other lines follows, which shows whether the user has edited them.
 const MARKER: &str = "# Written by 'weave compose setup', which replaces it unless you edit it. Checksum: ";
 
@@ -35,13 +38,38 @@ impl Selection {
     pub(super) fn variable(&self, name: &str) -> Option<String> {
         let mut files = self.env_files.clone();
         if files.is_empty() {
-            files.push(self.directory.clone().unwrap_or_default().join(".env"));
+            files.push(self.env_file());
         }
-        let in_file = |file: &PathBuf| assigned(&fs::read_to_string(file).ok()?, name);
+        let in_file = |file: &PathBuf| dotenv::value(&fs::read_to_string(file).ok()?, name);
         let value = std::env::var(name)
             .ok()
             .or_else(|| files.iter().rev().find_map(in_file));
         value.filter(|value| !value.is_empty())
+    }
+
+    /// Returns the directory in which the user runs Compose without options.
+    fn base(&self) -> PathBuf {
+        if let Some(directory) = &self.directory {
+            return directory.clone();
+        }
+        let has_list = fs::read_to_string(".env").is_ok_and(|text| dotenv::value(&text, LIST).is_some());
+        if has_list
+            || !self.files.is_empty()
+            || !self.env_files.is_empty()
+            || std::env::var_os(LIST).is_some()
+        {
+            return PathBuf::new();
+        }
+        let main = find_main(self, MAIN).unwrap_or_default();
+        main.parent().map(Path::to_owned).unwrap_or_default()
+    }
+
+    /// Returns the file with variables that Compose reads last.
+    pub(super) fn env_file(&self) -> PathBuf {
+        self.env_files
+            .last()
+            .cloned()
+            .unwrap_or_else(|| self.base().join(".env"))
     }
 
     fn separator(&self) -> String {
@@ -54,21 +82,33 @@ impl Selection {
         Vec::from_iter(files.iter().map(|file| file.display().to_string())).join(&self.separator())
     }
 
+    /// Returns the files in `COMPOSE_FILE`.
+    fn in_variable(&self) -> Vec<PathBuf> {
+        let base = if std::env::var_os(LIST).is_some() {
+            PathBuf::new()
+        } else {
+            self.base()
+        };
+        let list = self.variable(LIST).unwrap_or_default();
+        list.split_terminator(&self.separator())
+            .map(|file| base.join(file))
+            .collect()
+    }
+
     /// Returns the files that the user has named.
     fn listed(&self) -> Vec<PathBuf> {
-        match self.variable("COMPOSE_FILE") {
-            Some(list) if self.files.is_empty() => list.split(&self.separator()).map(PathBuf::from).collect(),
-            _ => self.files.clone(),
+        if !self.files.is_empty() {
+            return self.files.clone();
         }
+        let mut files = self.in_variable();
+        // An earlier run has listed the user's override file, which is optional.
+        let is_override = |file: &Path| {
+            MAIN.iter()
+                .any(|main| file.ends_with(override_of(Path::new(main))))
+        };
+        files.retain(|file| !is_override(file) || !is_missing(file));
+        files
     }
-}
-
-/// Returns the last value of a variable in the text of a `.env` file.
-fn assigned(text: &str, name: &str) -> Option<String> {
-    let mut assignments = text.lines().filter_map(|line| line.split_once('='));
-    let (_, value) = assignments.rfind(|(key, _)| key.trim().trim_start_matches("export ") == name)?;
-    let value = value.split(" #").next()?;
-    Some(value.trim().trim_matches(['"', '\'']).to_owned())
 }
 
 #[derive(Debug)]
@@ -79,7 +119,7 @@ pub(super) struct Files {
     pub target: PathBuf,
     /// Whether Compose finds `target` by its name.
     pub is_automatic: bool,
-    /// Whether the user has named `target` as the last file.
+    /// Whether `-f` or `COMPOSE_FILE` names `target` as the last file.
     pub is_listed: bool,
 }
 
@@ -110,9 +150,7 @@ impl Files {
 
     /// Compose loads one override file, which need not match the name of the main file.
     fn beside(main: PathBuf) -> Result<Self, Failure> {
-        let mut existing = Vec::from(MAIN.map(|name| override_of(&main.with_file_name(name))));
-        existing.retain(|file| !is_missing(file));
-        let target = match existing.as_slice() {
+        let target = match overrides_beside(&main).as_slice() {
             [] => override_of(&main),
             [file] if generated(file).is_some() => file.clone(),
             [file] => return Self::separate(vec![main, file.clone()]),
@@ -151,6 +189,71 @@ impl Files {
             is_automatic: false,
             is_listed: false,
         })
+    }
+
+    /// Returns the files that earlier runs have written for this project, with their texts; `target` comes first.
+    pub fn earlier(&self) -> Vec<(PathBuf, String)> {
+        let Some(main) = self.sources.first() else {
+            return Vec::new();
+        };
+        let mut others = overrides_beside(main);
+        others.push(main.with_file_name(SEPARATE));
+        others.retain(|file| !is_same(file, &self.target));
+        let with_text = |file: PathBuf| generated(&file).map(|text| (file, text));
+        let others = others
+            .into_iter()
+            .filter_map(with_text)
+            .filter(|(_, text)| text.starts_with(&origin(main)));
+        with_text(self.target.clone()).into_iter().chain(others).collect()
+    }
+
+    /// Returns a file of an earlier run that the user has edited, and whether it still keeps services off this host.
+    pub fn edited(&self) -> Option<(&Path, bool)> {
+        self.sources.iter().find_map(|file| {
+            let text = fs::read_to_string(file)
+                .ok()
+                .filter(|text| text.contains(MARKER))?;
+            Some((file.as_path(), text.contains(RECORD)))
+        })
+    }
+
+    /// Returns whether Compose without `-f` means this project, or none.
+    pub fn is_default_project(&self, selection: &Selection) -> bool {
+        let Some(named) = selection.files.first() else {
+            return true;
+        };
+        let listed = selection.in_variable().into_iter().next();
+        match listed.or_else(|| find_main(selection, MAIN).ok()) {
+            Some(main) => is_same(&main, named),
+            None => is_same(&self.target.with_file_name("."), &selection.base().join(".")),
+        }
+    }
+
+    /// Returns the value of `COMPOSE_FILE` for `.env`; `None` if Compose needs none there, or would ignore it.
+    pub fn list_for_env_file(&self, selection: &Selection) -> Option<String> {
+        if self.is_automatic || std::env::var_os(LIST).is_some() || !self.is_default_project(selection) {
+            return None;
+        }
+        // Relative paths stay right in a copy of the project.
+        let base = selection.base().join(".").canonicalize().ok()?;
+        let relative = |file: &PathBuf| {
+            let directory = file.with_file_name(".").canonicalize().ok()?;
+            Some(
+                directory
+                    .strip_prefix(&base)
+                    .unwrap_or(&directory)
+                    .join(file.file_name()?),
+            )
+        };
+        let all: Option<Vec<_>> = self.followed_by(&self.target).iter().map(relative).collect();
+        Some(selection.join(&all?))
+    }
+
+    /// Returns whether the source of a bind mount comes to each host with the project: a file, or the project's whole tree.
+    pub fn is_copied(&self, source: &Path) -> bool {
+        let main = self.sources.first().and_then(|main| main.canonicalize().ok());
+        let has_project = |tree: PathBuf| main.is_some_and(|main| main.starts_with(tree));
+        source.is_absolute() && (source.is_file() || source.canonicalize().is_ok_and(has_project))
     }
 
     /// Returns the user's files and one more.
@@ -199,6 +302,17 @@ fn find_main(selection: &Selection, names: [&str; 4]) -> Result<PathBuf, Failure
         );
     };
     Ok(main.strip_prefix(&current).unwrap_or(&main).to_owned())
+}
+
+/// Returns the existing files that Compose takes for overrides of a main file.
+fn overrides_beside(main: &Path) -> Vec<PathBuf> {
+    let all = MAIN.map(|name| override_of(&main.with_file_name(name)));
+    all.into_iter().filter(|file| !is_missing(file)).collect()
+}
+
+fn is_same(a: &Path, b: &Path) -> bool {
+    a.canonicalize()
+        .is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
 }
 
 fn override_of(main: &Path) -> PathBuf {

@@ -1,9 +1,12 @@
-//! `weave compose setup`: writes the override file that puts the networks of a Compose project on weave (docs/reference/compose.md).
+//! `weave compose setup`: writes the override file that puts the networks of a Compose project on weave, and keeps the services of
+//! other hosts from starting on this one (docs/reference/compose.md).
 //!
-//! The file names only drivers and links. The plugin learns each network's name and `internal` from Docker, so the file stays right
+//! The file names no network. The plugin learns each network's name and `internal` from Docker, so the file stays right
 //! under any project name. Options of the IPAM driver could not carry them: Compose 2.40 discards those.
 
+mod dotenv;
 mod files;
+mod placement;
 mod plan;
 mod program;
 mod project;
@@ -21,13 +24,17 @@ use std::time::Duration;
 use serde::Deserialize;
 use tempfile::NamedTempFile;
 use weave_api_types::Report;
-use weave_types::address::Cidr;
+use weave_types::hostname::strip_domain;
 use weave_types::network;
 
 use self::files::Files;
+pub use self::placement::Choice;
+use self::placement::{Placement, Running};
 use self::plan::{Host, Plan};
 use self::program::Compose;
-use crate::{Env, Failure};
+use self::project::Project;
+pub use self::project::Services;
+use crate::{Env, Failure, Outcome};
 
 /// Time limit for each question to the daemon, to Docker and to Compose.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,67 +53,164 @@ pub struct Selection {
 }
 
 /// Result of [`setup`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Setup {
-    /// File that was written; `None` if the project has no network to move, and no links.
+    /// File that was written; `None` if the project needs none.
     pub file: Option<PathBuf>,
+    /// File with variables whose `COMPOSE_FILE` loads it.
+    pub env_file: Option<PathBuf>,
     /// Names of the networks that the file puts on weave.
     pub networks: Vec<String>,
+    /// Services that run on this host.
+    pub here: Services,
+    /// Services that the file keeps off this host.
+    pub excluded: Services,
+    /// Services that must share a host.
+    pub groups: Vec<Services>,
     /// What will not work as it does on one host.
     pub warnings: Vec<String>,
     /// Words that run Compose for this project, with the file.
     pub compose: Vec<String>,
-    /// Value of `COMPOSE_FILE` that loads the file; `None` if Compose already loads it.
-    pub file_list: Option<String>,
     /// Whether the project must be taken down first, because Docker has one of its networks with another driver.
     pub needs_down: bool,
     /// Commands that create the external networks.
     pub preparations: Vec<String>,
 }
 
-/// Reads the project, and writes its override file. Changes nothing in Docker or in the cluster.
+/// Reads the project, and writes its override file. Without a `choice`, that of the last run stays. Changes nothing in Docker
+/// or in the cluster.
 ///
 /// # Errors
-/// If weave, Docker or Compose does not answer, a network cannot be on weave, or the file cannot be written. No file has
-/// changed then.
-pub async fn setup(selection: &Selection, env: &Env) -> Result<Setup, Failure> {
+/// If weave, Docker or Compose does not answer, the services cannot be placed like this, a network cannot be on weave, or a
+/// file cannot be written.
+pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env) -> Result<Setup, Failure> {
     let compose = Compose::find(selection).await?;
     let files = Files::find(selection, compose.is_version_1)?;
-    let project = compose.read(&files.sources).await?;
-    let host = tokio::time::timeout(TIMEOUT, describe_host(env)).await;
-    let host = host.map_err(|_| failure!("weave or Docker does not answer. Run 'weave doctor'."))??;
-    let mut plan = Plan::new(&project, &host)?;
-    plan.warnings.extend(sharing::warnings(&project));
-    let links = render::links(&project);
-    let has_file = !plan.moves.is_empty() || !links.is_empty() || files.is_listed || files.target.exists();
-    if has_file {
-        let networks = if compose.is_version_1 {
-            plan.warnings.push(render::COPIES.to_owned());
-            render::replacing(&plan.moves, &host.driver, &files.definitions()?)
-        } else {
-            render::merging(&plan.moves, &host.driver)
-        };
-        let body = format!("{networks}{links}");
-        let cannot_write =
-            |error: std::io::Error| failure!("Cannot write {}: {error}", files.target.display());
-        let draft = draft(&files.target, &files.marked(&body)).map_err(cannot_write)?;
-        let merged = compose.read(&files.followed_by(draft.path())).await?;
-        plan.verify(&merged, &host)?;
-        draft
-            .persist(&files.target)
-            .map_err(|failed| cannot_write(failed.error))?;
+    if let Some((file, true)) = files.edited() {
+        bail!(
+            "{} was edited after weave wrote it. Keep only your own settings in it, and then run:\n  weave compose setup SERVICE...",
+            file.display()
+        );
     }
-    let all = files.followed_by(&files.target);
-    let must_be_named = has_file && !files.is_listed && !files.is_automatic;
-    Ok(Setup {
-        file: has_file.then_some(files.target),
-        networks: plan.moves.into_iter().map(|one| one.name).collect(),
-        warnings: plan.warnings,
-        compose: compose.words(if must_be_named { &all } else { &selection.files }),
-        file_list: must_be_named.then(|| selection.join(&all)),
+    let project = compose.read(&files.sources).await?;
+    let described = tokio::time::timeout(TIMEOUT, describe_host(env)).await;
+    let (report, host) =
+        described.map_err(|_| failure!("weave or Docker does not answer. Run 'weave doctor'."))??;
+    let host_name = &report.router.nick_name;
+    if let (None, Some((_, text))) = (&choice, files.earlier().first()) {
+        choice = Choice::recorded(text, host_name, &project)?;
+    }
+
+    let profiles = selection.variable("COMPOSE_PROFILES").unwrap_or_default();
+    let mut placement = Placement::new(&project, choice.as_ref(), &profiles, |path| files.is_copied(path))?;
+    let command = [
+        vec!["weave compose setup".to_owned()],
+        compose.options(&selection.files),
+    ]
+    .concat()
+    .join(" ");
+    placement.check_ties(&command)?;
+    placement.check_doubles(&running(&report, &project), &command)?;
+    let plan = Plan::new(&project, &placement.here, &host)?;
+
+    let section = render::Section {
+        project: &project,
+        excluded: &placement.excluded,
+        moves: &plan.moves,
+        host: &host,
+        is_version_1: compose.is_version_1,
+    };
+    let record = choice.map(|choice| choice.record(host_name)).unwrap_or_default();
+    let services = record + &section.render();
+    let mut done = Setup {
+        networks: plan.moves.iter().map(|one| one.name.clone()).collect(),
+        here: placement.here,
+        excluded: placement.excluded,
+        groups: placement.groups,
+        warnings: [plan.warnings.clone(), placement.warnings].concat(),
+        compose: compose.words(&selection.files),
         needs_down: plan.needs_down,
-        preparations: plan.preparations,
-    })
+        preparations: plan.preparations.clone(),
+        ..Setup::default()
+    };
+    if plan.moves.is_empty() && services.is_empty() && !files.is_listed && !files.target.exists() {
+        return Ok(done);
+    }
+
+    let networks = if compose.is_version_1 {
+        done.warnings.push(render::COPIES.to_owned());
+        render::replacing(&plan.moves, &host.driver, &files.definitions()?)
+    } else {
+        render::merging(&plan.moves, &host.driver)
+    };
+    let draft =
+        draft(&files.target, &files.marked(&(networks + &services))).map_err(cannot_change(&files.target))?;
+    let merged = compose.read(&files.followed_by(draft.path())).await?;
+    plan.verify(&merged, &host)?;
+    let is_kept = |name: &&String| {
+        merged
+            .services
+            .get(*name)
+            .is_some_and(|service| service.replicas() > 0)
+    };
+    if let Some(name) = done.excluded.iter().find(is_kept) {
+        bail!("This version of Compose cannot keep {name} off this host. Upgrade to 2.24.4 or later.");
+    }
+    draft
+        .persist(&files.target)
+        .map_err(|failed| cannot_change(&files.target)(failed.error))?;
+    activate(&mut done, &files, selection, &compose)?;
+    done.file = Some(files.target);
+    Ok(done)
+}
+
+/// Makes Compose load the written file, and warns of the commands that don't.
+fn activate(done: &mut Setup, files: &Files, selection: &Selection, compose: &Compose<'_>) -> Outcome {
+    if let Some(list) = files.list_for_env_file(selection) {
+        let path = selection.env_file();
+        dotenv::set_files(&path, Some(&list)).map_err(cannot_change(&path))?;
+        done.env_file = Some(path);
+    }
+    let is_loaded =
+        files.is_automatic || files.is_listed || done.env_file.is_some() && selection.files.is_empty();
+    if !is_loaded {
+        done.compose = compose.words(&files.followed_by(&files.target));
+        done.warnings.push(format!(
+            "With -f, or COMPOSE_FILE in the environment, Compose loads only the files that you name. Always add {}, or it \
+             starts all services here, without weave.",
+            files.target.display()
+        ));
+    }
+    Ok(())
+}
+
+/// Removes what [`setup`] has written, and returns a description of each part. Needs no daemon.
+///
+/// # Errors
+/// If the project is not found, the user has edited weave's file, or a file cannot be changed.
+pub async fn undo(selection: &Selection) -> Result<Vec<String>, Failure> {
+    let compose = Compose::find(selection).await?;
+    let files = Files::find(selection, compose.is_version_1)?;
+    if let Some((file, _)) = files.edited() {
+        bail!(
+            "{} was edited after weave wrote it. Keep only your own settings in it, and try again.",
+            file.display()
+        );
+    }
+    let mut removed = Vec::new();
+    let path = selection.env_file();
+    if files.is_default_project(selection) && dotenv::set_files(&path, None).map_err(cannot_change(&path))? {
+        removed.push(format!("weave's line in {}", path.display()));
+    }
+    for (file, _) in files.earlier() {
+        std::fs::remove_file(&file).map_err(cannot_change(&file))?;
+        removed.push(file.display().to_string());
+    }
+    Ok(removed)
+}
+
+fn cannot_change(path: &Path) -> impl Fn(std::io::Error) -> Failure {
+    move |error| failure!("Cannot change {}: {error}", path.display())
 }
 
 /// Writes a temporary file that can replace `target`.
@@ -120,39 +224,57 @@ fn draft(target: &Path, text: &str) -> std::io::Result<NamedTempFile> {
 }
 
 /// Uses only the report, which every user may read.
-async fn describe_host(env: &Env) -> Result<Host, Failure> {
+async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
     let report = env.client().report().await?;
     let driver = report.plugin.as_ref().map(|plugin| &plugin.mesh_driver_name);
     let Some(driver) = driver.filter(|name| !name.is_empty()) else {
         bail!("weave's Docker plugin does not run on this host. Check 'weave options' and 'weave doctor'.");
     };
-    Ok(Host {
-        driver: driver.clone(),
-        pool: pool(&report)?,
-        subnets: report
-            .networks
-            .iter()
-            .map(|one| (one.name.clone(), one.subnet))
-            .collect(),
-        docker_networks: docker_networks().await?,
-    })
-}
-
-fn pool(report: &Report) -> Result<Cidr, Failure> {
     let Some(ipam) = &report.ipam else {
         bail!("Named networks need address allocation. Set the option ipalloc-range on every host.");
     };
-    let range: Cidr = ipam.range.parse().map_err(Failure::error)?;
-    let default_subnet: Cidr = ipam.default_subnet.parse().map_err(Failure::error)?;
-    let Some([lower, _]) = network::halves(range) else {
-        bail!("The allocation range {range} is too small for named networks, which need a /24 or more.");
+    let mut subnets = vec![(
+        network::DEFAULT.to_owned(),
+        ipam.default_subnet.parse().map_err(Failure::error)?,
+    )];
+    subnets.extend(report.networks.iter().map(|one| (one.name.clone(), one.subnet)));
+    let host = Host {
+        driver: driver.clone(),
+        subnets,
+        docker_networks: docker_networks().await?,
     };
-    network::free_half(range, default_subnet).ok_or_else(|| {
-        failure!(
-            "This cluster has no addresses for named networks: its default subnet is the whole range {range}.\n\
-             Run this on every host (docs/reference/networks.md):\n  weave options set --ipalloc-default-subnet {lower}\n  weave restart"
-        )
-    })
+    Ok((report, host))
+}
+
+/// Finds the services of a project by their names in WeaveDNS.
+fn running(report: &Report, project: &Project) -> Running {
+    let mut running = Running::default();
+    let Some(dns) = &report.dns else {
+        return running;
+    };
+    let live = dns.entries.iter().filter(|entry| entry.tombstone == 0);
+    for entry in live.filter(|entry| entry.namespace.as_ref() == Some(&project.name)) {
+        let name = strip_domain(&entry.hostname, dns.domain.trim_end_matches('.')).unwrap_or_default();
+        let Some(service) = project
+            .services
+            .keys()
+            .find(|service| service.eq_ignore_ascii_case(name))
+        else {
+            continue;
+        };
+        if entry.origin == report.router.name {
+            running.here.insert(service.clone());
+            continue;
+        }
+        let peer = report.router.peers.iter().find(|peer| peer.name == entry.origin);
+        let host = peer.map_or(&entry.origin, |peer| &peer.nick_name);
+        running
+            .elsewhere
+            .entry(service.clone())
+            .or_default()
+            .insert(host.clone());
+    }
+    running
 }
 
 async fn docker_networks() -> Result<BTreeMap<String, String>, Failure> {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
 use super::project::Project;
-use super::{Selection, TIMEOUT};
+use super::{Selection, TIMEOUT, draft, render};
 use crate::Failure;
 
 /// Ways to run Compose, the preferred one first: program and first argument.
@@ -42,6 +42,13 @@ impl<'a> Compose<'a> {
     pub fn words(&self, files: &[PathBuf]) -> Vec<String> {
         let mut words = vec![self.program.to_owned()];
         words.extend(self.subcommand.map(str::to_owned));
+        words.extend(self.options(files));
+        words
+    }
+
+    /// Returns the options that select the project, with `-f` for each of `files`.
+    pub fn options(&self, files: &[PathBuf]) -> Vec<String> {
+        let mut words = Vec::new();
         for (option, paths) in [
             ("-f", files),
             ("--project-directory", self.selection.directory.as_slice()),
@@ -59,6 +66,23 @@ impl<'a> Compose<'a> {
 
     /// Reads the project that consists of these files, with the services of all profiles.
     pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
+        let text = match self.config(files, &[]).await {
+            Err(error) if !self.is_version_1 => self.config_of_unused(files).await.map_err(|_| error)?,
+            result => result?,
+        };
+        Project::parse(&text, &self.project_name(files).unwrap_or_default())
+    }
+
+    /// Reads a project whose services cannot all run at once: some lack their `env_file`, or have the same `container_name`.
+    async fn config_of_unused(&self, files: &[PathBuf]) -> Result<String, Failure> {
+        let names = self.config(files, &["--no-consistency", "--services"]).await?;
+        let main = files.first().cloned().unwrap_or_default();
+        let extra = draft(&main, &render::without_env_files(names.lines())).map_err(Failure::error)?;
+        let all = [files, &[extra.path().to_owned()]].concat();
+        self.config(&all, &["--no-consistency"]).await
+    }
+
+    async fn config(&self, files: &[PathBuf], options: &[&str]) -> Result<String, Failure> {
         let mut command = Command::new(self.program);
         // `-f` changes where Compose looks for `.env`, so it is used only if the user does.
         let words = if self.selection.files.is_empty() {
@@ -69,9 +93,9 @@ impl<'a> Compose<'a> {
         };
         command
             .args(words.iter().skip(1))
-            .args(["--profile", "*", "config"]);
-        let text = output(command).await?;
-        Project::parse(&text, &self.project_name(files).unwrap_or_default())
+            .args(["--profile", "*", "config"])
+            .args(options);
+        output(command).await
     }
 
     /// Returns the name that Compose 1 gives the project, but does not print.

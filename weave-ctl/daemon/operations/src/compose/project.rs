@@ -1,27 +1,56 @@
 //! Project as `config` of Compose 1.29 and 2 prints it. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
+use weave_docker::container::is_part_of_host;
 
 use crate::Failure;
 
 /// Key of the network of services that name none.
 const DEFAULT: &str = "default";
 
+/// Names of services.
+pub type Services = BTreeSet<String>;
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Project {
+    pub name: String,
     pub services: BTreeMap<String, Service>,
     /// Networks that services use, by their keys in the file.
     pub networks: BTreeMap<String, Network>,
+    pub volumes: BTreeMap<String, Option<Volume>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Volume {
+    driver: String,
+    driver_opts: BTreeMap<String, String>,
+}
+
+impl Volume {
+    /// Returns whether all hosts see the same data in it.
+    fn is_shared_storage(&self) -> bool {
+        let file_system = self.driver_opts.get("type").map_or("", String::as_str);
+        !matches!(self.driver.as_str(), "" | "local")
+            || ["nfs", "nfs4", "cifs", "ceph"].contains(&file_system)
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Service {
+    pub image: String,
+    pub build: Option<Value>,
+    pub container_name: String,
+    pub labels: BTreeMap<String, String>,
+    pub profiles: BTreeSet<String>,
+    pub scale: Option<u64>,
+    pub deploy: Value,
     pub networks: BTreeMap<String, Option<StaticAddresses>>,
     pub network_mode: String,
     /// `SERVICE[:ALIAS]`.
@@ -33,10 +62,24 @@ pub(super) struct Service {
     pub volumes_from: Vec<String>,
 }
 
+impl Service {
+    pub fn replicas(&self) -> u64 {
+        self.scale.or(self.deploy["replicas"].as_u64()).unwrap_or(1)
+    }
+
+    /// Returns whether this service needs the image that the service `name` builds.
+    pub fn needs_image_of(&self, name: &str, builder: &Self) -> bool {
+        let Some(build) = &self.build else {
+            return self.image == builder.image;
+        };
+        let mut contexts = build["additional_contexts"].as_object().into_iter().flatten();
+        contexts.any(|(_, context)| *context == format!("service:{name}"))
+    }
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct StaticAddresses {
-    pub ipv4_address: String,
     pub ipv6_address: String,
 }
 
@@ -102,10 +145,13 @@ pub(super) fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
 impl Project {
     /// Parses the output of `config`, and adds what Compose 1 leaves implicit. `name` is the project's name.
     pub fn parse(text: &str, name: &str) -> Result<Self, Failure> {
+        let mut project = from_yaml::<Self>(text)?;
+        if project.name.is_empty() {
+            name.clone_into(&mut project.name);
+        }
         let Self {
-            mut services,
-            mut networks,
-        } = from_yaml::<Self>(text)?;
+            services, networks, ..
+        } = &mut project;
         for service in services.values_mut() {
             if service.networks.is_empty() && service.network_mode.is_empty() {
                 service.networks.insert(DEFAULT.to_owned(), None);
@@ -117,24 +163,35 @@ impl Project {
                 .values()
                 .any(|service| service.networks.contains_key(key))
         });
-        for (key, network) in &mut networks {
+        for (key, network) in networks {
             if network.name.is_empty() {
                 network.name = format!("{name}_{key}");
             }
         }
-        Ok(Self { services, networks })
+        Ok(project)
     }
 
-    /// Returns the static addresses on a network, each after the name of its service.
-    pub fn static_addresses(&self, key: &str) -> Vec<(&str, &str)> {
-        let mut found = Vec::new();
-        for (name, service) in &self.services {
-            if let Some(Some(given)) = service.networks.get(key) {
-                found.push((name.as_str(), given.ipv4_address.as_str()));
-                found.push((name.as_str(), given.ipv6_address.as_str()));
-            }
+    /// Returns the mounts of a service whose data stay on one host, each after its volume's name or its path.
+    pub fn local_mounts<'a>(&self, service: &'a Service) -> Vec<(&'a str, &'a Mount)> {
+        if service
+            .labels
+            .get("weave.volumes")
+            .is_some_and(|value| value == "ignore")
+        {
+            return Vec::new();
         }
-        found.retain(|(_, address)| !address.is_empty());
-        found
+        let is_shared = |source: &str| matches!(self.volumes.get(source), Some(Some(volume)) if volume.is_shared_storage());
+        let named = service
+            .volumes
+            .iter()
+            .filter_map(|mount| Some((mount.source()?, mount)));
+        named
+            .filter(|(source, _)| !is_part_of_host(source) && !is_shared(source))
+            .collect()
     }
+}
+
+/// Joins names for a message.
+pub(super) fn join<'a>(names: impl IntoIterator<Item = &'a String>, separator: &str) -> String {
+    Vec::from_iter(names.into_iter().map(String::as_str)).join(separator)
 }

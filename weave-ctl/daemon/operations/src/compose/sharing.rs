@@ -1,89 +1,147 @@
 //! Finds what services share that no network carries between hosts. No I/O.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
-use weave_docker::container::is_part_of_host;
+use super::project::{Project, Service, Services, join};
 
-use super::project::{Project, Service};
-
-/// Returns a sentence for each thing that ties a service to a host, or to another service.
-pub(super) fn warnings(project: &Project) -> Vec<String> {
-    let mut warnings = shared_volumes(project);
-    for (name, service) in &project.services {
-        warnings.extend(ties(name, service));
-    }
-    warnings
+/// Something that two services can share only on one host.
+#[derive(Debug)]
+pub(super) struct Tie {
+    pub services: [String; 2],
+    /// What they share, for messages.
+    pub shared: String,
+    pub is_volume: bool,
 }
 
-/// One service's use of a volume, or of a path of the host.
-struct Use<'a> {
-    service: &'a str,
-    source: &'a str,
-    is_writable: bool,
-}
-
-fn shared_volumes(project: &Project) -> Vec<String> {
-    let mut uses = Vec::new();
-    for (name, service) in &project.services {
-        for mount in &service.volumes {
-            if let Some(source) = mount.source().filter(|source| !is_part_of_host(source)) {
-                uses.push(Use {
-                    service: name,
-                    source,
-                    is_writable: mount.is_writable(),
+/// Returns the ties of the `active` services. `is_copied` says whether a path comes to each host with the project.
+pub(super) fn ties(project: &Project, active: &Services, is_copied: impl Fn(&Path) -> bool) -> Vec<Tie> {
+    let mut ties = Vec::new();
+    for (name, service) in project.services.iter().filter(|(name, _)| active.contains(*name)) {
+        for (other_name, other) in project.services.iter().filter(|(other, _)| *other != name) {
+            let services = [name.clone(), other_name.clone()];
+            let run_together = active.contains(other_name) || !service.profiles.is_disjoint(&other.profiles);
+            if let Some(key) = reference(service, other_name, other) {
+                ties.push(Tie {
+                    services,
+                    shared: format!("a container, through {key}"),
+                    is_volume: false,
+                });
+            } else if run_together && let Some(source) = shared_volume(project, [service, other], &is_copied)
+            {
+                ties.push(Tie {
+                    services,
+                    shared: format!("the volume {source}"),
+                    is_volume: true,
                 });
             }
         }
     }
-    let mut warnings = Vec::new();
-    for source in BTreeSet::from_iter(uses.iter().map(|one| one.source)) {
-        let within = Vec::from_iter(
-            uses.iter()
-                .filter(|one| Path::new(one.source).starts_with(source)),
-        );
-        let services = BTreeSet::from_iter(within.iter().map(|one| one.service));
-        if services.len() < 2 {
-            continue;
-        }
-        let services = Vec::from_iter(services).join(", ");
-        let advice = if within.iter().any(|one| one.is_writable) {
-            "Run them on the same host, or use shared storage."
-        } else {
-            "They only read it, so a copy on each host is enough."
-        };
-        warnings.push(format!(
-            "The services {services} share the volume {source}, which does not cross hosts. {advice}"
-        ));
-    }
-    warnings
+    ties
 }
 
-fn ties(name: &str, service: &Service) -> Vec<String> {
-    let mut shared = vec![
+/// Returns the key by which a service uses a part of the container of the service `name`.
+fn reference(service: &Service, name: &str, target: &Service) -> Option<&'static str> {
+    let is_target = |value: &str| {
+        let mut parts = value.split(':');
+        match parts.next() {
+            Some("service") => parts.next() == Some(name),
+            Some("container") => parts.next() == Some(&target.container_name),
+            _ => false,
+        }
+    };
+    let mut lenders = service.volumes_from.iter();
+    if lenders.any(|value| is_target(value) || value.split(':').next() == Some(name)) {
+        return Some("volumes_from");
+    }
+    let namespaces = [
         ("network_mode", service.network_mode.as_str()),
         ("ipc", service.ipc.as_str()),
         ("pid", service.pid.as_deref().unwrap_or_default()),
     ];
-    shared.retain(|(_, value)| value.starts_with("service:") || value.starts_with("container:"));
-    shared.extend(
-        service
-            .volumes_from
-            .iter()
-            .map(|other| ("volumes_from", other.as_str())),
-    );
+    namespaces
+        .into_iter()
+        .find(|(_, value)| is_target(value))
+        .map(|(key, _)| key)
+}
+
+/// Returns a volume or directory that one of two services can write, and the other read.
+fn shared_volume<'a>(
+    project: &Project,
+    pair: [&'a Service; 2],
+    is_copied: impl Fn(&Path) -> bool,
+) -> Option<&'a str> {
+    let [first, second] = pair.map(|service| project.local_mounts(service));
+    for (source, mount) in &first {
+        for (other_source, other_mount) in &second {
+            let (a, b) = (Path::new(source), Path::new(other_source));
+            let is_written = mount.is_writable() || other_mount.is_writable();
+            if is_written && (a.starts_with(b) || b.starts_with(a)) && !is_copied(a) && !is_copied(b) {
+                return Some(source.max(other_source));
+            }
+        }
+    }
+    None
+}
+
+/// Returns the sets of services that ties connect.
+pub(super) fn groups(ties: &[Tie]) -> Vec<Services> {
+    let mut groups = Vec::<Services>::new();
+    for tie in ties {
+        let mut merged = Services::from(tie.services.clone());
+        let touched = groups.extract_if(.., |group| tie.services.iter().any(|name| group.contains(name)));
+        merged.extend(touched.flatten());
+        groups.push(merged);
+    }
+    groups.sort();
+    groups
+}
+
+/// Returns one warning for each way in which `active` services see only their own host.
+pub(super) fn warnings(project: &Project, active: &Services) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (key, value) in shared {
-        warnings.push(format!(
-            "The service {name} has '{key}: {value}', so both must run on the same host."
-        ));
-    }
-    let mode = service.network_mode.as_str();
-    if ["host", "bridge", "default"].contains(&mode) {
-        warnings.push(format!(
-            "The service {name} has 'network_mode: {mode}', so it is not on weave, and reaches other services only at \
-             published ports."
-        ));
-    }
+    let mut warn = |applies: fn(&Service) -> bool, text: &str| {
+        let found = active
+            .iter()
+            .filter(|name| project.services.get(*name).is_some_and(applies));
+        let names = join(found, ", ");
+        if !names.is_empty() {
+            warnings.push(format!("{names}: {text}"));
+        }
+    };
+    warn(
+        |service| ["host", "bridge", "default"].contains(&service.network_mode.as_str()),
+        "network_mode keeps a service off weave, so it reaches the others only at their hosts' published ports.",
+    );
+    warn(
+        uses_traefiks_provider,
+        "Traefik's Docker provider sees only the containers of its own host. Run labelled services on Traefik's host, or \
+         route to them by name (docs/guides/reverse-proxy.md).",
+    );
+    warn(
+        |service| has_dockers_socket(service) && !is_traefik(service),
+        "Docker's socket shows only the containers of one host. Run such a service beside those that it manages.",
+    );
     warnings
+}
+
+fn has_dockers_socket(service: &Service) -> bool {
+    let mut sources = service.volumes.iter().filter_map(|mount| mount.source());
+    sources.any(|source| source.ends_with("docker.sock"))
+}
+
+fn is_traefik(service: &Service) -> bool {
+    service
+        .image
+        .rsplit('/')
+        .next()
+        .is_some_and(|name| name.starts_with("traefik"))
+}
+
+fn uses_traefiks_provider(service: &Service) -> bool {
+    let has_labels = service.labels.keys().any(|key| key.starts_with("traefik."));
+    let is_disabled = service
+        .labels
+        .get("traefik.enable")
+        .is_some_and(|value| value == "false");
+    has_labels && !is_disabled || is_traefik(service) && has_dockers_socket(service)
 }

@@ -13,7 +13,6 @@ fn host() -> Host {
     ];
     Host {
         driver: "weavemesh".to_owned(),
-        pool: "10.40.0.0/13".parse().unwrap(),
         subnets: vec![("other".to_owned(), "10.47.252.0/22".parse().unwrap())],
         docker_networks: networks
             .map(|(name, driver)| (name.to_owned(), driver.to_owned()))
@@ -30,13 +29,28 @@ fn project(settings: &str, network: &str) -> Project {
 }
 
 fn planned(network: &str) -> Plan {
-    Plan::new(&project("", network), &host()).unwrap()
+    Plan::new(&project("", network), &names("db"), &host()).unwrap()
+}
+
+fn names(text: &str) -> Services {
+    text.split_whitespace().map(str::to_owned).collect()
+}
+
+fn services_section(project: &Project, excluded: &str) -> String {
+    let section = render::Section {
+        project,
+        excluded: &names(excluded),
+        moves: &Plan::new(project, &names(""), &host()).unwrap().moves,
+        host: &host(),
+        is_version_1: false,
+    };
+    section.render()
 }
 
 #[test]
 fn the_file_names_only_drivers() {
     let implicit = Project::parse("services: {web: {image: box}}\nnetworks: {unused: {}}", "shop").unwrap();
-    let plan = Plan::new(&implicit, &host()).unwrap();
+    let plan = Plan::new(&implicit, &names("web"), &host()).unwrap();
     assert_eq!(plan.moves[0].name, "shop_default");
     let expected = "networks:\n  \"default\":\n    driver: weavemesh\n    ipam:\n      driver: weavemesh\n";
     assert_eq!(render::merging(&plan.moves, "weavemesh"), expected);
@@ -57,8 +71,11 @@ fn links_are_repeated_as_external_links() {
   legacy: {links: [db], network_mode: bridge}
 ";
     let expected = "services:\n  \"web\":\n    external_links: [\"cache\",\"cache:cache._service\",\"db:database\",\"db:db._service\"]\n";
-    assert_eq!(render::links(&Project::parse(text, "shop").unwrap()), expected);
-    assert_eq!(render::links(&project("", "")), "");
+    assert_eq!(
+        services_section(&Project::parse(text, "shop").unwrap(), ""),
+        expected
+    );
+    assert_eq!(services_section(&project("", ""), ""), "");
 }
 
 #[test]
@@ -92,75 +109,153 @@ fn external_and_foreign_networks_stay() {
 }
 
 #[test]
-fn no_subnet_outside_the_pool_remains() {
-    let outside = "driver: weavemesh, ipam: {driver: weavemesh, config: [{subnet: 10.32.0.0/12}]}";
-    let plan = planned(outside);
-    assert!(render::merging(&plan.moves, "weavemesh").ends_with("config: !reset []\n"));
-    assert!(plan.verify(&project("", outside), &host()).is_err());
-    let reset = project("", "driver: weavemesh, ipam: {driver: weavemesh}");
-    assert_eq!(plan.verify(&reset, &host()), Ok(()));
+fn ipv4_settings_stay_and_those_of_ipv6_are_dropped() {
+    let plan = planned(
+        "driver_opts: {com.docker.network.driver.mtu: '1300'}, ipam: {config: [{subnet: 172.22.1.0/24, gateway: 172.22.1.9}]}",
+    );
+    assert!(plan.moves[0].subnets.is_none() && plan.warnings.is_empty());
 
-    let plan = planned("enable_ipv6: true, ipam: {config: [{subnet: 10.41.0.0/24}, {subnet: 'fd00::/64'}]}");
+    let both = "driver: weavemesh, ipam: {driver: weavemesh, config: [{subnet: 172.22.1.0/24}, {subnet: 'fd00::/64'}]}";
+    let plan = planned(both);
     let text = render::merging(&plan.moves, "weavemesh");
-    assert!(text.contains("enable_ipv6: false"), "{text}");
     assert!(
-        text.contains("config: !override [{\"subnet\":\"10.41.0.0/24\"}]"),
+        text.contains("config: !override [{\"subnet\":\"172.22.1.0/24\"}]"),
         "{text}"
     );
+    assert_eq!(plan.warnings.len(), 1);
+    let unchanged = project("ipv6_address: 'fd00::5'", both);
+    assert!(plan.verify(&unchanged, &host()).is_err());
+    assert!(services_section(&unchanged, "").contains(r#"{"back":{"ipv6_address":""}}"#));
 }
 
 #[test]
-fn refusals_say_what_works() {
-    for (settings, network, advice) in [
+fn a_network_is_refused_only_if_this_host_uses_it() {
+    for (network, advice) in [
         (
-            "ipv4_address: 172.20.0.5",
-            "ipam: {config: [{subnet: 172.20.0.0/24}]}",
-            "10.47.251.0/24",
+            "ipam: {config: [{subnet: 10.47.253.0/24}]}",
+            "10.47.252.0/22 of the network other",
         ),
-        ("", "ipam: {config: [{subnet: 10.47.253.0/24}]}", "10.47.251.0/24"),
-        ("ipv6_address: 'fd00::5'", "", "only IPv4"),
-        ("", "name: weave", "external: true"),
+        ("name: weave", "external: true"),
         (
-            "",
             "driver_opts: {com.docker.network.bridge.enable_icc: 'false'}",
             "policy",
         ),
         (
-            "",
             "driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.1}",
             "ports",
         ),
     ] {
-        let text = Plan::new(&project(settings, network), &host()).unwrap_err().text;
+        let plan = |here| Plan::new(&project("", network), &names(here), &host());
+        let text = plan("db").unwrap_err().text;
         assert!(text.contains(advice), "{text}");
+        assert!(plan("").unwrap().warnings[0].contains(advice));
     }
-    let advised = project(
-        "ipv4_address: 10.47.251.5",
-        "ipam: {config: [{subnet: 10.47.251.0/24}]}",
-    );
-    assert!(Plan::new(&advised, &host()).unwrap().moves[0].subnets.is_none());
+}
+
+const TIED: &str = "
+services:
+  db: {volumes: ['data:/d:rw', '/srv:/s:ro', '/etc/localtime:/l', /anonymous], container_name: main}
+  dump: {volumes: [{source: data, read_only: true}]}
+  debug: {pid: 'container:main'}
+  web: {volumes: ['/srv/web:/s:ro', '/etc/localtime:/l', 'nfs:/n', '/copied:/c', /anonymous], labels: {traefik.enable: 'true'}}
+  vpn: {volumes: ['nfs:/n', '/copied:/c', '/logs/vpn:/l']}
+  app: {network_mode: 'service:vpn'}
+  cache: {volumes: ['data:/d'], labels: {weave.volumes: ignore}, network_mode: host}
+  backup: {profiles: [tools], volumes_from: ['db:ro'], volumes: ['/logs:/l:ro']}
+volumes:
+  nfs: {driver_opts: {type: nfs}}";
+
+fn placed(services: Option<&str>, profiles: &str) -> Result<Placement, Failure> {
+    let choice = services.map(|text| Choice::Only(names(text)));
+    let project = Project::parse(TIED, "shop")?;
+    Placement::new(&project, choice.as_ref(), profiles, |path| {
+        path.ends_with("copied")
+    })
 }
 
 #[test]
-fn what_cannot_cross_hosts_is_named() {
-    let text = "services:
-      a: {volumes: ['data:/d:rw', '/srv:/s:ro', '/etc/localtime:/l:ro', /anonymous, 'own:/o:rw']}
-      b: {volumes: [{source: data}, {source: /srv/b, read_only: true}, {source: /etc/localtime}, {target: /anonymous}]}
-      c: {network_mode: 'service:a', ipc: shareable, pid: 'container:x', volumes_from: [b]}
-      d: {network_mode: host}";
-    let warnings = sharing::warnings(&Project::parse(text, "shop").unwrap());
-    let expected = [
-        "only read",
-        "a, b share the volume data",
-        "service:a",
-        "pid:",
-        "volumes_from: b",
-        "mode: host",
-    ];
-    assert_eq!(warnings.len(), expected.len(), "{warnings:?}");
-    for (warning, part) in warnings.iter().zip(expected) {
-        assert!(warning.contains(part), "{warning}");
+fn tied_services_are_listed_once_and_never_split() {
+    let all = placed(None, "").unwrap();
+    assert_eq!(all.groups, ["app vpn", "db debug dump"].map(names));
+    assert!(
+        matches!(&all.warnings[..], [a, b] if a.starts_with("cache: network_mode") && b.starts_with("web: Traefik"))
+    );
+    assert_eq!(
+        placed(None, "x,tools").unwrap().groups,
+        [names("app backup db debug dump vpn")]
+    );
+
+    let check = |services| placed(Some(services), "")?.check_ties("setup");
+    for services in ["", "web cache", "app vpn", "db debug dump"] {
+        assert_eq!(check(services), Ok(()));
     }
+    for (services, advice) in [
+        ("vpn web", "setup app vpn web"),
+        ("dump", "setup db debug dump"),
+        ("wbe", "no service wbe"),
+    ] {
+        let text = check(services).unwrap_err().text;
+        assert!(text.contains(advice), "{text}");
+    }
+}
+
+#[test]
+fn a_service_with_a_volume_is_doubled_only_by_choice() {
+    let running = |service: &str| Running {
+        elsewhere: [(service.to_owned(), names("h2"))].into(),
+        ..Running::default()
+    };
+    let mut unchosen = placed(None, "").unwrap();
+    assert_eq!(unchosen.check_doubles(&running("web"), "setup"), Ok(()));
+    let text = unchosen.check_doubles(&running("db"), "setup").unwrap_err().text;
+    assert!(
+        text.contains("db (on h2)") && text.ends_with("setup app cache vpn web"),
+        "{text}"
+    );
+    let mut chosen = placed(Some("db debug dump"), "").unwrap();
+    assert_eq!(chosen.check_doubles(&running("db"), "setup"), Ok(()));
+    assert!(chosen.warnings.last().unwrap().contains("db (on h2)"));
+}
+
+#[test]
+fn a_choice_holds_only_on_its_host() {
+    let text = Choice::Only(names("db removed")).record("h1");
+    let read = |host| Choice::recorded(&text, host, &project("", ""));
+    assert_eq!(read("h1"), Ok(Some(Choice::Only(names("db")))));
+    assert!(read("h2").is_err());
+}
+
+#[test]
+fn an_image_is_built_only_where_a_service_needs_it() {
+    let text = "services:
+      base: {build: {context: .}}
+      web: {image: app, build: {additional_contexts: {base: 'service:base'}}}
+      worker: {image: app}
+      db: {image: postgres}";
+    let project = Project::parse(text, "shop").unwrap();
+    for (excluded, skipped) in [("base web db", 0), ("web worker", 1), ("base web worker", 2)] {
+        let text = services_section(&project, excluded);
+        assert_eq!(text.matches("build: !reset").count(), skipped, "{text}");
+        assert_eq!(text.matches("image: \"postgres\"").count(), skipped, "{text}");
+    }
+}
+
+#[test]
+fn the_line_in_a_linked_env_file_leaves_no_trace() {
+    let directory = tempfile::tempdir().unwrap();
+    let link = directory.path().join(".env");
+    assert!(dotenv::set_files(&link, Some("a:b")).unwrap() && dotenv::set_files(&link, None).unwrap());
+    std::os::unix::fs::symlink("settings", &link).unwrap();
+    let own = "COMPOSE_FILE=a\r\nSECRET=x\n";
+    fs::write(&link, own).unwrap();
+    assert!(
+        dotenv::set_files(&link, Some("a:b")).unwrap() && !dotenv::set_files(&link, Some("a:b")).unwrap()
+    );
+    let read = || fs::read_to_string(directory.path().join("settings")).unwrap();
+    assert!(read().starts_with(&format!("{own}COMPOSE_FILE='a:b' #")));
+    assert_eq!(dotenv::value(&read(), "COMPOSE_FILE").unwrap(), "a");
+    dotenv::set_files(&link, None).unwrap();
+    assert_eq!(read(), own);
 }
 
 /// Writes the file as `setup` does.
@@ -214,23 +309,4 @@ fn listed_projects_get_a_file_each() {
         let files = write(&by_variable).unwrap();
         assert!(files.is_listed && files.sources == [path(main)]);
     }
-}
-
-#[test]
-fn a_cluster_without_a_pool_is_told_what_to_set() {
-    let ipam = weave_api_types::Ipam {
-        range: "10.32.0.0/12".to_owned(),
-        default_subnet: "10.32.0.0/12".to_owned(),
-        ..Default::default()
-    };
-    let report = Report {
-        ipam: Some(ipam),
-        ..Report::default()
-    };
-    assert!(
-        pool(&report)
-            .unwrap_err()
-            .text
-            .contains("--ipalloc-default-subnet 10.32.0.0/13")
-    );
 }

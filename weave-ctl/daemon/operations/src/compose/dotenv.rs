@@ -1,0 +1,62 @@
+//! The project's `.env`, and the line in it that makes Compose load weave's file.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+/// End of weave's line.
+const MARKER: &str = " # Added by 'weave compose setup'.";
+
+fn is_ours(line: &str) -> bool {
+    line.trim_end().ends_with(MARKER)
+}
+
+/// Returns the last value of a variable. The user's own lines come before weave's, which is derived from them.
+pub(super) fn value(text: &str, name: &str) -> Option<String> {
+    let is_assignment = |line: &&str| {
+        let key = line
+            .split_once('=')
+            .map(|(key, _)| key.trim().trim_start_matches("export "));
+        key == Some(name)
+    };
+    let line = text
+        .lines()
+        .filter(is_assignment)
+        .max_by_key(|line| !is_ours(line))?;
+    let (_, value) = line.split_once('=')?;
+    let value = value.split(" #").next()?;
+    Some(value.trim().trim_matches(['"', '\'']).to_owned())
+}
+
+/// Makes weave's line the last one, with this value of `COMPOSE_FILE`, or removes it. Returns whether the file has changed.
+pub(super) fn set_files(path: &Path, list: Option<&str>) -> io::Result<bool> {
+    let old = match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        result => Some(result?),
+    };
+    let lines = old.iter().flat_map(|text| text.split_inclusive('\n'));
+    let mut new = String::from_iter(lines.filter(|line| !is_ours(line)));
+    if let Some(list) = list {
+        // An empty file of the user gets a blank line, so that it is not removed with weave's line.
+        if old.as_ref().is_some_and(|old| !old.ends_with('\n')) {
+            new.push('\n');
+        }
+        new += &format!("COMPOSE_FILE='{list}'{MARKER}\n");
+    }
+    if new == old.unwrap_or_default() {
+        return Ok(false);
+    }
+    if new.is_empty() {
+        return fs::remove_file(path).map(|()| true);
+    }
+    // The file has secrets, and may be a link. Writing in place keeps its owner and mode, and it is never empty meanwhile.
+    let file = fs::File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    file.write_all_at(new.as_bytes(), 0)?;
+    file.set_len(new.len() as u64)?;
+    Ok(true)
+}
