@@ -8,7 +8,7 @@ use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
 /// Options of a replica that is healthy while it has the file `/ok`. As the first process, `sleep` ignores its stop signal.
-const REPLICA: &str = "--network-alias Api --stop-signal QUIT --stop-timeout 0 --health-cmd 'test -e /ok' --health-interval 1s --health-retries 1";
+const REPLICA: &str = "--network-alias Api --network-alias api.example.com --stop-signal QUIT --stop-timeout 0 --health-cmd 'test -e /ok' --health-interval 1s --health-retries 1";
 
 /// Starts a container, and returns its address.
 fn run(engine: &Engine<'_>, name: &str, network: &str, options: &str) -> Result<String> {
@@ -72,6 +72,25 @@ fn names_follow_networks_and_health() {
         ensure!(of_host.trim() == stranger, "{of_host}");
         let reverse = one.docker(&["exec", "client", "busybox", "nslookup", &far])?;
         ensure!(reverse.stdout.contains("far.back"), "{reverse}");
+
+        // A member needs no grant for a name with dots, but the name is only for the network, and opens no sandbox.
+        wait_answer(&one, "api.example.com.", &[&near, &far])?;
+        let of_host = one
+            .weave(&["dns-lookup", "api.example.com.back.weave.local"])?
+            .ok()?;
+        ensure!(!of_host.contains(&far), "{of_host}");
+        run(
+            &one,
+            "job",
+            "back",
+            "--label weave.egress=api.example.com,client --stop-timeout 0",
+        )?;
+        let lookup = |name| one.docker(&["exec", "job", "busybox", "nslookup", "-type=a", name]);
+        wait_for("the sandbox's names", LIMIT, || lookup("client.")?.ok().map(Some))?;
+        for name in ["api.example.com.", "api.example.com.weave.local.", "far."] {
+            let answer = lookup(name)?;
+            ensure!(!answer.stdout.contains("Address: "), "{answer}");
+        }
 
         two.sh("docker kill -s HUP far; docker exec far busybox touch /ok")?;
         wait_answer(&one, "api.", &[&far])?;

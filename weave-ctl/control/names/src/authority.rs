@@ -25,7 +25,7 @@ const TOP_LEVEL_DOMAINS: [&str; 13] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Address(IpNetwork),
-    /// The name has dots, and is given without the local domain.
+    /// The name is on the default network, has dots, and is given without the local domain.
     Domain(String),
     Network(String),
     Project(String),
@@ -109,11 +109,10 @@ impl Authority {
         {
             return Err(Refusal::Network(network.name.to_string()));
         }
-        // Through the search list, `example.com.weave.local` stands for `example.com`.
-
-        if let Some((_, suffix)) = head.split_once('.') {
-            let is_full_name =
-                scope.project() == Some(suffix) && !is_public_suffix(suffix) && id.tags().network.is_none();
+        // Through the search list, `example.com.weave.local` stands for `example.com`. On a named network, the lookup decides
+        // who gets such a name.
+        if let (None, Some((_, suffix))) = (id.tags().network, head.split_once('.')) {
+            let is_full_name = scope.project() == Some(suffix) && !is_public_suffix(suffix);
             if !is_full_name && !host.may_shadow(head) {
                 return Err(Refusal::Domain(head.to_owned()));
             }

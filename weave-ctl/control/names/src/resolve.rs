@@ -27,6 +27,8 @@ pub struct Wanted<'a> {
     pub is_inside: bool,
     /// Whether the server takes the place of Docker's, and so answers all names that Docker would.
     pub beside_docker: bool,
+    /// Whether an egress rule of the asker has the name.
+    pub is_in_rule: bool,
 }
 
 impl Wanted<'_> {
@@ -91,6 +93,18 @@ fn head_of(text: &str) -> Vec<u8> {
     head
 }
 
+/// Returns the text that a head spells.
+fn text_of(mut head: &[u8]) -> String {
+    let mut labels = Vec::new();
+    while let Some((length, rest)) = head.split_first()
+        && let Some((label, rest)) = rest.split_at_checked(usize::from(*length))
+    {
+        labels.push(String::from_utf8_lossy(label));
+        head = rest;
+    }
+    labels.join(".")
+}
+
 fn is_project(suffix: &[u8], scope: &Scope) -> bool {
     scope.project().is_some_and(|project| spells(suffix, project))
 }
@@ -112,6 +126,8 @@ struct Search<'a> {
     is_incomplete: bool,
     /// See [`Outcome::Foreign`].
     is_foreign: bool,
+    /// Container that asks; `None` for the host.
+    view: Option<&'a View<'a>>,
 }
 
 impl<'a> Search<'a> {
@@ -129,9 +145,39 @@ impl<'a> Search<'a> {
     }
 
     fn take(&mut self, head: &[u8], is_wanted: impl Fn(&Answer) -> bool) -> bool {
-        let all = self.entries(head).iter();
-        self.found.extend(all.filter(|one| is_wanted(one)).cloned());
+        for one in self.entries(head) {
+            if is_wanted(one) && (is_single_label(head) || self.admits_dotted(head, one)) {
+                self.found.push(one.clone());
+            }
+        }
         !self.found.is_empty()
+    }
+
+    /// Returns whether the asker gets an entry whose name has dots. Whoever may use a named network can choose any name there,
+    /// so that name must stand for nothing beyond the network.
+    fn admits_dotted(&self, head: &[u8], answer: &Answer) -> bool {
+        let Some(network) = answer.tags.network.as_deref() else {
+            return true;
+        };
+        let is_trusted = || self.zone.trusts(answer, &text_of(head));
+        let Some(view) = self.view else {
+            return is_trusted();
+        };
+        if self.wanted.is_outside() && self.wanted.is_in_rule {
+            return false;
+        }
+        // The name may be `NAME.PROJECT` of another project.
+        if self.wanted.is_inside && answer.scope != *view.scope && !is_trusted() {
+            return false;
+        }
+        // Or it may be `NAME.NETWORK` for another network of the asker.
+        let suffixes = splits(self.wanted.head);
+        let mut others = view
+            .places
+            .iter()
+            .filter(|place| place.kind != Kind::Named(network));
+        answer.scope == *view.scope && view.scope.project().is_some()
+            || !others.any(|place| suffixes.iter().any(|(_, suffix)| spells(suffix, place.name)))
     }
 
     /// Returns whether a suffix may stand for a project or network that the asker has not chosen. Any member can create one, and
@@ -143,7 +189,8 @@ impl<'a> Search<'a> {
     }
 
     /// Tries the whole name, then `NAME.NETWORK`, then `NAME.PROJECT.DOMAIN`.
-    fn for_container(&mut self, view: &View<'_>) -> bool {
+    fn for_container(&mut self, view: &'a View<'a>) -> bool {
+        self.view = Some(view);
         if self.on_first(self.wanted.head, &view.places, view.scope) {
             return true;
         }
@@ -295,16 +342,15 @@ impl<'a> Search<'a> {
         splits(head).into_iter().any(|(_, suffix)| is_network(suffix))
     }
 
-    fn run(&mut self, asker: Asker) -> Outcome {
+    fn run(&mut self, asker: Asker, view: &'a View<'a>) -> Outcome {
         let zone = self.zone;
         if (asker == Asker::Unknown || zone.awaits_docker) && self.needs_asker() {
             return Outcome::Undecided;
         }
-        let view = View::of(zone, asker);
         let is_found = if asker == Asker::Host {
             self.for_host()
         } else {
-            self.for_container(&view)
+            self.for_container(view)
         };
         if self.is_incomplete {
             return Outcome::Undecided;
@@ -359,7 +405,8 @@ impl Zone {
     /// Replaces the content of `found` with the answers that an asker gets. There are some only with [`Outcome::Found`].
     pub fn resolve(&self, wanted: Wanted<'_>, asker: Asker, found: &mut Vec<Answer>) -> Outcome {
         found.clear();
-        let outcome = self.search(wanted, found).run(asker);
+        let view = View::of(self, asker);
+        let outcome = self.search(wanted, found).run(asker, &view);
         if outcome != Outcome::Found {
             found.clear();
         }
@@ -393,6 +440,7 @@ impl Zone {
             found,
             is_incomplete: false,
             is_foreign: false,
+            view: None,
         }
     }
 
@@ -463,6 +511,7 @@ impl Zone {
                 domain,
                 is_inside: false,
                 beside_docker: true,
+                is_in_rule: false,
             };
             let mut allowed = Vec::new();
             self.search(wanted, &mut allowed).for_container(&view);

@@ -79,19 +79,22 @@ fn zone() -> Zone {
     zone
 }
 
+/// A `!` before the name says that an egress rule of the asker has it.
 fn ask(zone: &Zone, asker: &str, name: &str) -> String {
+    let is_in_rule = name.starts_with('!');
     let asker = match asker {
         "host" => Asker::Host,
         "?" => Asker::Unknown,
         key => Asker::container(key),
     };
-    let name = wire(name).unwrap();
+    let name = wire(name.trim_start_matches('!')).unwrap();
     let inside = name.strip_suffix(DOMAIN);
     let wanted = Wanted {
         head: inside.unwrap_or(&name[..name.len() - 1]),
         domain: DOMAIN,
         is_inside: inside.is_some(),
         beside_docker: true,
+        is_in_rule,
     };
     let mut found = Vec::new();
     let outcome = zone.resolve(wanted, asker, &mut found);
@@ -135,6 +138,22 @@ fn names_are_answered_on_shared_networks_only() {
     let reverse = |asker: &str| zone.name_of(ip("1.1"), Asker::container(asker), DOMAIN);
     assert_eq!(reverse("inner").unwrap(), b"\x02db\x04back\0");
     assert_eq!(reverse("default"), Err(Outcome::Missing));
+}
+
+#[test]
+fn a_name_with_dots_means_nothing_beyond_its_network() {
+    let mut zone = zone();
+    add(&mut zone, "db.back", "2.66", "wiki", FRONT);
+    for (asker, name, expected) in [
+        ("both", "db.back", "1.1"),
+        ("both", "!db.back", "1.1"),
+        ("both", "!www.example.com", "Missing"),
+        ("both", "!www.example.com.weave.local", "2.5"),
+        ("default", "www.example.com", "Missing"),
+        ("host", "www.example.com.weave.local", "Missing"),
+    ] {
+        assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
+    }
 }
 
 #[test]

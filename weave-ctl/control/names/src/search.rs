@@ -102,14 +102,21 @@ impl SearchList {
 }
 
 impl Zone {
-    /// Returns whether an answer for `head` holds even if it hides an outside name.
-    #[must_use]
-    pub fn may_hide(&self, answer: &Answer, head: &str, asker: Asker) -> bool {
+    /// Returns whether the origin of an answer may give the name `head` a meaning for everybody.
+    pub(crate) fn trusts(&self, answer: &Answer, head: &str) -> bool {
         let Some(members) = &self.members else {
             return true;
         };
-        let origin = members.get(answer.origin);
-        if answer.local || origin.is_some_and(|host| host.may_shadow(head)) {
+        answer.local
+            || members
+                .get(answer.origin)
+                .is_some_and(|host| host.may_shadow(head))
+    }
+
+    /// Returns whether an answer for `head` holds even if it hides an outside name.
+    #[must_use]
+    pub fn may_hide(&self, answer: &Answer, head: &str, asker: Asker) -> bool {
+        if self.trusts(answer, head) {
             return true;
         }
         // As on a bridge, a short name belongs to the networks and the project that the asker's owner has chosen.

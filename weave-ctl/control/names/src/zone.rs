@@ -175,6 +175,7 @@ impl SharedZone {
             is_inside: inside.is_some(),
             // The target of a service may be an alias with dots.
             beside_docker: true,
+            is_in_rule: false,
         };
         Some(self.read().resolve_now(wanted, answers))
     }

@@ -254,6 +254,10 @@ impl<R: Rng> ResponseBuilder<R> {
             domain,
             is_inside,
             beside_docker,
+            is_in_rule: self
+                .rules
+                .as_ref()
+                .is_some_and(|rules| rules.has(&wire::text(name))),
         };
         let is_ours = is_inside || !wanted.is_outside() && !beside_docker;
         let outcome = zone.resolve(wanted, asker, &mut self.chosen);

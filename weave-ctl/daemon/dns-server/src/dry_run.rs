@@ -45,9 +45,14 @@ impl Drop for DryRun<'_> {
 impl Shared {
     /// Returns the name in a sandbox's label that stands for the containers which `name` means. Applications know one container
     /// by several names, such as its service, an alias, and its own name.
-    pub(crate) fn listed_synonym(&self, asker: Asker, rules: &NameRules, name: &str) -> Option<String> {
-        let addresses =
-            |name| BTreeSet::from_iter(self.resolve_locally(asker, name).iter().map(|one| one.address));
+    pub(crate) fn listed_synonym(&self, asker: Asker, rules: &Arc<NameRules>, name: &str) -> Option<String> {
+        let addresses = |name| {
+            BTreeSet::from_iter(
+                self.resolve_locally(asker, rules, name)
+                    .iter()
+                    .map(|one| one.address),
+            )
+        };
         let meant = Some(addresses(name)).filter(|all| !all.is_empty())?;
         rules
             .listed_names()
@@ -56,9 +61,10 @@ impl Shared {
     }
 
     /// Returns what a name of the cluster means to an asker, in each spelling of the name.
-    fn resolve_locally(&self, asker: Asker, name: &str) -> Vec<Resolution> {
+    fn resolve_locally(&self, asker: Asker, rules: &Arc<NameRules>, name: &str) -> Vec<Resolution> {
         let mut builder =
             ResponseBuilder::new(self.local.clone().beside_docker(), SmallRng::seed_from_u64(0));
+        builder.rules = Some(Arc::clone(rules));
         let client = Client {
             transport: Transport::Tcp,
             subnet: None,
@@ -108,8 +114,8 @@ impl Handle {
     /// Returns what a name of the cluster means to the container with the address `client`, under each name that its rules may
     /// have for it.
     #[must_use]
-    pub fn resolve_locally(&self, client: IpAddr, rules: &NameRules, name: &str) -> Vec<Resolution> {
-        let mut all = self.0.resolve_locally(Asker::Address(client), name);
+    pub fn resolve_locally(&self, client: IpAddr, rules: &Arc<NameRules>, name: &str) -> Vec<Resolution> {
+        let mut all = self.0.resolve_locally(Asker::Address(client), rules, name);
         if let Some(listed) = self.0.listed_synonym(Asker::Address(client), rules, name) {
             all.extend(all.clone().into_iter().map(|one| Resolution {
                 name: listed.clone(),

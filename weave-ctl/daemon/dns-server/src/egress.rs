@@ -4,7 +4,7 @@
 //! that it lists, and nothing but the question goes to an upstream server.
 
 use std::net::IpAddr;
-use std::sync::{OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
@@ -104,7 +104,7 @@ impl Egress {
         client: &mut Restricted,
         search: &[String],
         message: &[u8],
-        find_synonym: impl Fn(&NameRules, &str) -> Option<String>,
+        find_synonym: impl Fn(&Arc<NameRules>, &str) -> Option<String>,
     ) -> Result<Vec<u8>, Vec<u8>> {
         let query = Query::read(message)
             .ok()

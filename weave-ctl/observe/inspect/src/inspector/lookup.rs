@@ -93,7 +93,7 @@ impl Inspector {
         request: &CheckConnection,
     ) -> Result<Lookup, RequestError> {
         let CheckConnection { to, names, .. } = request;
-        let rules = name_rules(world, source);
+        let rules = std::sync::Arc::new(name_rules(world, source));
         let name = names
             .first()
             .unwrap_or(to)
