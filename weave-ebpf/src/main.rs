@@ -54,6 +54,7 @@ mod shortcut;
 mod sleeve;
 mod spoof;
 mod spoof_ipv6;
+mod substitute;
 mod too_big;
 mod transmit;
 mod underlay;
@@ -123,6 +124,7 @@ pub fn weave_to_port(ctx: TcContext) -> i32 {
     let verdict = multicast::egress(&ctx);
     if verdict != packet::DROP {
         count_unless_filtered(&ctx, Direction::Ingress);
+        substitute::revert(&ctx);
     }
     verdict
 }

@@ -12,6 +12,7 @@ use weave_common::{
 };
 
 use crate::packet::Size;
+use crate::substitute::Words;
 
 /// Flag of maps that take memory only for the entries that they have.
 const ON_DEMAND: usize = aya_ebpf::bindings::BPF_F_NO_PREALLOC as usize;
@@ -54,6 +55,10 @@ pub static SENDERS: HashMap<Ipv6, Sender, { MAX_PEERS as usize }> = HashMap::new
 /// Source addresses allowed at each port, by interface index. Ports without an entry are not checked.
 #[btf_map]
 pub static SOURCES: HashMap<u32, Source, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
+
+/// MAC address that a user has chosen for a container, and its substitute, by the interface index of the port.
+#[btf_map]
+pub static SUBSTITUTES: HashMap<u32, [Words; 2], { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
 
 /// Latest frame that source validation has dropped at each port, by interface index.
 #[btf_map]

@@ -8,10 +8,11 @@ use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
 use crate::shortcut::Cleared;
 use crate::transmit::{Origin, pass_to_bridge, send_to_peer};
-use crate::{allowed, answer, host_nat, learn, networks, policy, resolve, spoof};
+use crate::{allowed, answer, host_nat, learn, networks, policy, resolve, spoof, substitute};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
+    substitute::apply(ctx);
     let (Some(config), Some(mut eth)) = (config(), eth(ctx)) else {
         return OK;
     };

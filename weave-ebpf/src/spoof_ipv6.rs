@@ -35,7 +35,7 @@ pub const DESTINATION: u8 = IpProto::Ipv6Opts as u8;
 // Types of ICMPv6 messages: multicast listener discovery (RFC 2710, RFC 3810) and neighbour discovery.
 const LISTENER_REPORT: u8 = 131;
 const LISTENER_DONE: u8 = 132;
-const ROUTER_SOLICITATION: u8 = 133;
+pub const ROUTER_SOLICITATION: u8 = 133;
 const ROUTER_ADVERTISEMENT: u8 = 134;
 pub const NEIGHBOUR_SOLICITATION: u8 = 135;
 pub const NEIGHBOUR_ADVERTISEMENT: u8 = 136;

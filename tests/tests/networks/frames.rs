@@ -4,8 +4,10 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
+use weave_tests::engine::Engine;
 use weave_tests::lab::{Container, Host, Plan};
 use weave_tests::packets::{self, Sender, TAG};
+use weave_tests::process::{LIMIT, wait_for};
 
 const POOL: &str = "--ipalloc-default-subnet=10.32.0.0/13";
 const DEFAULT: &str = "weave";
@@ -137,5 +139,52 @@ fn raw_frames_stay_in_their_network() {
         std::fs::remove_file(second.data_dir().join("weave.redb"))?;
         second.launch(&[POOL, "--no-fastdp"])?;
         check(&all[3..], "after a loss of data")
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_chosen_mac_address_disturbs_no_other_network() {
+    Plan::mesh(2).trusted().dual_stack().test("netmacs", |lab| {
+        let one = Engine::start(lab.host(1)?)?;
+        let two = Engine::start(lab.host(2)?)?;
+        one.launch(&[])?;
+        two.launch(&[&one.host().address().to_string()])?;
+        let run = |engine: &Engine<'_>, name: &str, options: &str| {
+            engine.sh(&format!(
+                "docker run -d --name {name} --stop-timeout 0 {options} box sleep 9999"
+            ))
+        };
+        let mac_of = |engine: &Engine<'_>, name: &str| {
+            let links = engine.sh(&format!("docker exec {name} busybox ip link"))?;
+            let mut words = links.split_whitespace().skip_while(|word| *word != "link/ether");
+            words.nth(1).map(str::to_owned).context("no interface")
+        };
+        for engine in [&one, &two] {
+            engine.sh("weave-ctl network create shop; weave-ctl network create wiki")?;
+        }
+        run(&one, "victim", "--net shop")?;
+        run(&two, "client", "--net shop")?;
+        let mac = mac_of(&one, "victim")?;
+        for (engine, name, network) in [
+            (&one, "near", "wiki"),
+            (&two, "far", "wiki"),
+            (&one, "plain", DEFAULT),
+        ] {
+            run(engine, name, &format!("--net {network} --mac-address {mac}"))?;
+            ensure!(mac_of(engine, name)? == mac);
+        }
+        // The host's frames take the bridge.
+        one.sh("weave-ctl expose")?;
+        one.sh("busybox ping -c1 -w20 $(weave-ctl dns-lookup plain | head -1)")?;
+        for (engine, from, to) in [(&one, "near", "far"), (&two, "client", "victim")] {
+            for family in ["-4", "-6"] {
+                let ping = format!("docker exec {from} busybox ping {family} -c1 -W1 {to}");
+                wait_for(&ping, LIMIT, || engine.sh(&ping).map(Some))?;
+            }
+            let findings = engine.sh("weave-ctl doctor || true")?;
+            ensure!(!findings.contains("spoof"), "{findings}");
+        }
+        Ok(())
     });
 }

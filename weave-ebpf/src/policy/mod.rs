@@ -22,9 +22,7 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use weave_common::Source;
 use weave_common::policy::test_run::{self, Mode};
-use weave_common::policy::{
-    AddressIdentity, Direction, PortKey, PortRules, Settings, Verdict, mac_word, mark,
-};
+use weave_common::policy::{AddressIdentity, Direction, PortKey, PortRules, Settings, Verdict, mark};
 
 use crate::maps::source;
 use crate::packet::{DROP, NEXT, eth, ifindex, priority};
@@ -344,7 +342,7 @@ fn has_address(port: u32, source: &Source, address: [u64; 2], is_ipv6: bool) -> 
     }
 }
 
-/// Returns whether a frame to the container's MAC address has a destination that is not one of its IP addresses. The
+/// Returns whether a unicast frame for a container has a destination that is not one of its IP addresses. The
 /// sender's rules were checked for that destination, but the container would accept a broadcast address, or that of
 /// another of its interfaces.
 #[inline(never)]
@@ -353,7 +351,7 @@ fn is_misaddressed(scratch: &Scratch) -> bool {
     if packet.direction == Direction::Egress || packet.kind == Kind::Unreadable || scratch.is_trusted {
         return false;
     }
-    let Some(own) = source(packet.flow.ifindex).filter(|own| mac_word(own.mac) == scratch.to_mac) else {
+    let Some(own) = source(packet.flow.ifindex).filter(|_| !scratch.is_flooded()) else {
         return false;
     };
     !has_address(packet.flow.ifindex, own, packet.flow.local, packet.is_ipv6)

@@ -62,6 +62,7 @@ fn port((ifindex, addr): (u32, Address)) -> PortInfo {
         name: format!("vethwe{ifindex}"),
         netns_id: Some(ifindex.cast_signed()),
         sender: Some(Sender {
+            chosen_mac: None,
             mac: [2, 0, a, b, c, d],
             addresses: vec![IpAddr::V4(Ipv4Addr::from(addr))],
             sources: Default::default(),

@@ -32,6 +32,9 @@ pub struct Interface {
     pub name: String,
     /// Ethernet address of the container end; `None` for a random one.
     pub mac: Option<Mac>,
+    /// Ethernet address that others see in its place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub substitute_mac: Option<Mac>,
     /// MTU of the container end, in bytes; 0 for the MTU of the bridge.
     pub mtu: u32,
     /// Whether the bridge may send frames of the container back to it.
@@ -48,6 +51,7 @@ impl Default for Interface {
         Self {
             name: INTERFACE.to_owned(),
             mac: None,
+            substitute_mac: None,
             mtu: 0,
             hairpin: true,
             multicast_filter: true,
@@ -202,7 +206,8 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     let identity = match &known {
         // Addresses that are neither stored nor requested were added by the container itself, and are not permitted.
         Some(known) => known.with(addrs.iter().map(IpNetwork::ip)),
-        None => Identity::new(link.mac.unwrap_or_default(), current.iter().map(IpNetwork::ip)),
+        None => Identity::new(link.mac.unwrap_or_default(), current.iter().map(IpNetwork::ip))
+            .seen_as(request.interface.substitute_mac),
     };
     let identity = identity.allowing(request.sources.clone());
     current.retain(|address| identity.has(address.ip()));

@@ -5,6 +5,7 @@
 //! weave 0a:1b:2c:3d:4e:5f 10.32.0.1 fd12:3456:789a::1
 //! weave 0a:1b:2c:3d:4e:5f 10.32.0.1 fd12:3456:789a::1 10.32.0.2 ::2      also fd12:3456:789a::2
 //! weave 0a:1b:2c:3d:4e:5f +10.47.255.10/32 10.32.0.1                     with `--allow-source`
+//! weave 0a:1b:2c:3d:4e:5f =62:73:84:95:a6:b7 10.32.0.1                   with a substitute
 //! ```
 //!
 //! The first half of an IPv6 address is omitted if it is the same as that of the IPv6 address before.
@@ -24,6 +25,8 @@ use super::{Mac, NetError, Netlink, mac_text, parse_mac};
 
 /// Prefix of aliases written by weave. Other aliases are ignored.
 const PREFIX: &str = "weave ";
+/// Beginning of the word with the substitute for the Ethernet address.
+const SUBSTITUTE: &str = "=";
 /// Beginning of the word with the additional sources.
 const SOURCES: &str = "+";
 /// Maximum length of an alias in bytes (`IFALIASZ`, with the terminating zero).
@@ -41,6 +44,8 @@ const INTERFACE_ID_MASK: u128 = u64::MAX as u128;
 pub struct Identity {
     /// Ethernet address of the container's interface.
     pub mac: Mac,
+    /// Ethernet address that others see in its place.
+    pub substitute: Option<Mac>,
     /// IPv4 and IPv6 addresses that the container has been given. The link-local IPv6 address that follows from the
     /// Ethernet address is always allowed, and not listed.
     pub addrs: Vec<IpAddr>,
@@ -61,6 +66,7 @@ impl Identity {
         }
         Self {
             mac,
+            substitute: None,
             addrs: distinct,
             sources: Sources::None,
         }
@@ -72,6 +78,12 @@ impl Identity {
         Self { sources, ..self }
     }
 
+    /// Returns the identity with this substitute for its Ethernet address.
+    #[must_use]
+    pub fn seen_as(self, substitute: Option<Mac>) -> Self {
+        Self { substitute, ..self }
+    }
+
     /// Returns whether the container has been given this address.
     #[must_use]
     pub fn has(&self, addr: IpAddr) -> bool {
@@ -81,7 +93,9 @@ impl Identity {
     /// Returns a copy with additional addresses.
     #[must_use]
     pub(crate) fn with(&self, more: impl IntoIterator<Item = IpAddr>) -> Self {
-        Self::new(self.mac, self.addrs.iter().copied().chain(more)).allowing(self.sources.clone())
+        Self::new(self.mac, self.addrs.iter().copied().chain(more))
+            .seen_as(self.substitute)
+            .allowing(self.sources.clone())
     }
 
     /// Formats the identity as [`Link::alias`].
@@ -92,6 +106,10 @@ impl Identity {
 
     fn alias_with(&self, addrs: &[IpAddr]) -> String {
         let mut all = vec![format!("{PREFIX}{}", mac_text(self.mac))];
+        all.extend(
+            self.substitute
+                .map(|mac| format!("{SUBSTITUTE}{}", mac_text(mac))),
+        );
         all.extend((self.sources != Sources::None).then(|| format!("{SOURCES}{}", self.sources)));
         all.extend(words(addrs));
         all.join(" ")
@@ -102,11 +120,19 @@ impl Identity {
     pub fn from_alias(alias: &str) -> Option<Self> {
         let mut words = alias.strip_prefix(PREFIX)?.split(' ').peekable();
         let mac = parse_mac(words.next()?)?;
+        let substitute = match words.next_if(|word| word.starts_with(SUBSTITUTE)) {
+            Some(word) => Some(parse_mac(word.strip_prefix(SUBSTITUTE)?)?),
+            None => None,
+        };
         let sources = match words.next_if(|word| word.starts_with(SOURCES)) {
             Some(word) => word.strip_prefix(SOURCES)?.parse().ok()?,
             None => Sources::None,
         };
-        Some(Self::new(mac, parse_all(words)?).allowing(sources))
+        Some(
+            Self::new(mac, parse_all(words)?)
+                .seen_as(substitute)
+                .allowing(sources),
+        )
     }
 
     /// Stores the identity at the interface with this index. Addresses that were stored before and are still wanted
@@ -257,7 +283,10 @@ mod tests {
             let identity = Identity::new(MAC, ips(addrs));
             assert_eq!(identity.to_alias(), alias);
             assert_eq!(identity.addrs, ips(addrs));
-            let allowing = identity.clone().allowing("10.1.0.0/16,fd00::7".parse().unwrap());
+            let allowing = identity
+                .clone()
+                .seen_as(Some([2; 6]))
+                .allowing("10.1.0.0/16,fd00::7".parse().unwrap());
             assert_eq!(Identity::from_alias(&allowing.to_alias()), Some(allowing));
             assert_eq!(Identity::from_alias(&alias), Some(identity));
         }

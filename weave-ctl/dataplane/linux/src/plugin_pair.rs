@@ -71,6 +71,7 @@ pub async fn create(
     bridge: &str,
     port: &str,
     mac: Mac,
+    substitute_mac: Option<Mac>,
     addrs: &[IpNetwork],
 ) -> Result<(), NetError> {
     let bridge = bridge::find(nl, bridge).await?;
@@ -83,6 +84,7 @@ pub async fn create(
         ipv6::disable(nl, port).await?;
         pair::limit_packet_size(nl, &nl.link(&guest_end).await?).await?;
         Identity::new(mac, addrs.iter().map(IpNetwork::ip))
+            .seen_as(substitute_mac)
             .write(nl, host.index)
             .await?;
         nl.set_up(&host).await
@@ -127,7 +129,7 @@ mod tests {
     async fn a_pair_is_created_once() {
         let nl = new_host().await;
         let port = port("0123456789abcdef");
-        let error = create(&nl, "weave", &port, MAC, &[]).await.unwrap_err();
+        let error = create(&nl, "weave", &port, MAC, None, &[]).await.unwrap_err();
         assert_eq!(
             error.to_string(),
             "bridge \"weave\" not present; did you launch weave?"
@@ -136,8 +138,11 @@ mod tests {
         ip(nl.ns(), "link add weave mtu 1376 type bridge").await;
         ip(nl.ns(), "link set weave mtu 1376 up").await;
         let bridge = nl.link("weave").await.unwrap();
-        create(&nl, "weave", &port, MAC, &[]).await.unwrap();
-        assert!(create(&nl, "weave", &port, MAC, &[]).await.is_err(), "twice");
+        create(&nl, "weave", &port, MAC, None, &[]).await.unwrap();
+        assert!(
+            create(&nl, "weave", &port, MAC, None, &[]).await.is_err(),
+            "twice"
+        );
         let host = nl.link("vethwl012345678").await.unwrap();
         let guest = nl.link("vethwg012345678").await.unwrap();
         assert_eq!(

@@ -178,6 +178,7 @@ mod tests {
 
     fn port(addresses: &[&str]) -> PortInfo {
         let sender = Sender {
+            chosen_mac: None,
             mac: [2, 0, 0, 0, 0, 7],
             addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
             sources: Sources::None,

@@ -58,11 +58,19 @@ pub(crate) struct Ports {
 }
 
 pub(crate) fn info(link: &Link) -> PortInfo {
-    let sender = link.identity().map(|Identity { mac, addrs, sources }| Sender {
-        mac,
-        addresses: addrs,
-        sources,
-    });
+    let sender = link.identity().map(
+        |Identity {
+             mac,
+             substitute,
+             addrs,
+             sources,
+         }| Sender {
+            mac: substitute.unwrap_or(mac),
+            chosen_mac: substitute.and(Some(mac)),
+            addresses: addrs,
+            sources,
+        },
+    );
     PortInfo {
         ifindex: link.index,
         name: link.name.clone(),
@@ -93,7 +101,11 @@ fn source(config: &Config, port: &PortInfo, free: &FreeSources) -> Option<Source
         None
     };
     let further = further.map_or(&[][..], Vec::as_slice);
-    Some(datapath::source(sender.mac, &sender.addresses, further))
+    let mut own = sender.addresses.clone();
+    if let Some(chosen) = sender.chosen_mac {
+        own.push(datapath::link_local(chosen).into());
+    }
+    Some(datapath::source(sender.mac, &own, further))
 }
 
 /// Returns a port as the filters of network policy need it.
@@ -200,7 +212,15 @@ impl Ports {
         } else {
             datapath.set_source(*ifindex, wanted)
         };
-        match validated.and(datapath.add_port(name, *ifindex)) {
+        let added = match port.sender {
+            Some(Sender {
+                mac,
+                chosen_mac: Some(chosen),
+                ..
+            }) => datapath.substitute_mac(name, *ifindex, chosen, mac),
+            _ => datapath.add_port(name, *ifindex),
+        };
+        match validated.and(added) {
             // A short-lived container may be gone already.
             Err(error) if nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex) => {
                 tracing::warn!(%error, port = %name, "cannot check the source addresses of a container");

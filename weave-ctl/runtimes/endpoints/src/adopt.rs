@@ -190,6 +190,7 @@ impl State {
         record.port.clone_from(&port.name);
         let mac = identity(port).map(|identity| identity.mac);
         interface.mac = mac.or(inside.as_ref().map(|inside| inside.mac));
+        interface.substitute_mac = identity(port).and_then(|identity| identity.substitute);
         interface.hairpin = port.port.is_none_or(|port| port.hairpin);
         let Some(inside) = inside else { return Ok(()) };
         let implied = self.complete(&Vec::from_iter(inside.cidrs.iter().copied().map(IpNetwork::from)));

@@ -277,6 +277,11 @@ impl Attaching {
         }
         check_name(&record.interface.name)?;
         usable::mtu(record.interface.mtu)?;
+        // A container on another network may have the Ethernet address that the user has chosen.
+        let is_chosen = same.is_none() && record.runtime.owns_interface() && record.interface.mac.is_some();
+        if is_chosen && state.control.node.networks().in_force().next().is_some() {
+            record.interface.substitute_mac = Some(local_unicast(rand::random()));
+        }
         // The address is chosen here, so that the record can be saved while the interface is made.
         record.interface.mac.get_or_insert(local_unicast(rand::random()));
         if let (Runtime::Plugin, Some(port), Some(ns)) = (record.runtime, &port, &ns) {
@@ -635,7 +640,15 @@ impl Attaching {
             (None, port) => {
                 if port.is_none() {
                     let mac = record.interface.mac.unwrap_or_default();
-                    plugin_pair::create(nl, &settings.bridge, &record.port, mac, &record.networks()).await?;
+                    plugin_pair::create(
+                        nl,
+                        &settings.bridge,
+                        &record.port,
+                        mac,
+                        record.interface.substitute_mac,
+                        &record.networks(),
+                    )
+                    .await?;
                 }
                 notes.extend(state.enforce(record).await?);
             }

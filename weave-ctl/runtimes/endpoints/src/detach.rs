@@ -77,7 +77,9 @@ impl Slot {
         if !gone.is_empty() || before.sources() != after.sources() {
             let mac = after.interface.mac.unwrap_or_default();
             let identity = Identity::new(mac, kept.iter().map(IpNetwork::ip));
-            let identity = identity.allowing(after.sources().clone());
+            let identity = identity
+                .seen_as(after.interface.substitute_mac)
+                .allowing(after.sources().clone());
             detach::remove_addresses(&state.nl, &port, ns.as_ref(), &identity, &gone).await?;
         }
         match state.enforce(after).await {

@@ -28,7 +28,10 @@ pub struct PortInfo {
 /// Source addresses that a container may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sender {
+    /// MAC address that others see.
     pub mac: [u8; 6],
+    /// MAC address in the container, if that is another one.
+    pub chosen_mac: Option<[u8; 6]>,
     /// IP addresses that the container has been given.
     pub addresses: Vec<IpAddr>,
     /// Addresses that it may use besides those.

@@ -335,6 +335,21 @@ impl Datapath {
         Ok(())
     }
 
+    /// Makes a port show `substitute` to others in place of the MAC address `chosen`.
+    ///
+    /// # Errors
+    /// Same as [`Self::add_port`], or if the BPF map cannot be updated.
+    pub fn substitute_mac(
+        &mut self,
+        name: &str,
+        ifindex: u32,
+        chosen: [u8; 6],
+        substitute: [u8; 6],
+    ) -> Result<(), DatapathError> {
+        self.maps.substitutes.set(ifindex, Some([chosen, substitute]))?;
+        self.isolate_port(name, ifindex)
+    }
+
     /// Sets whether a container's interface has a bandwidth limit, whose queues its frames must not bypass.
     ///
     /// # Errors
@@ -387,6 +402,7 @@ impl Datapath {
         let is_known = self.ports.contains_key(&ifindex) || self.sources().contains_key(&ifindex);
         self.set_source(ifindex, None)?;
         self.set_limited(ifindex, false)?;
+        self.maps.substitutes.set(ifindex, None)?;
         self.set_memberships(ifindex, &BTreeSet::new())?;
         self.unlinked.remove(&ifindex);
         if let Some(name) = self.ports.remove(&ifindex) {
@@ -950,7 +966,8 @@ fn add<T>(list: &mut [T], count: &mut u8, addr: T) {
 
 /// Returns the link-local IPv6 address that an interface gets from its Ethernet address (RFC 4291, appendix A).
 #[must_use]
-pub(crate) fn link_local([a, b, c, d, e, f]: [u8; 6]) -> Ipv6Addr {
+#[must_use]
+pub fn link_local([a, b, c, d, e, f]: [u8; 6]) -> Ipv6Addr {
     let words = [[a ^ 2, b], [c, 0xff], [0xfe, d], [e, f]].map(u16::from_be_bytes);
     Ipv6Addr::new(0xfe80, 0, 0, 0, words[0], words[1], words[2], words[3])
 }

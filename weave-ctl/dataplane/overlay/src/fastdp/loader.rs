@@ -107,7 +107,7 @@ impl MapLayout {
 /// Entries of `MACS` and `OWNERS` for each container. Those of an ended one stay for a while, and IPv6 needs its own.
 const ENTRIES_PER_CONTAINER: u32 = 2;
 
-const MAPS: [MapLayout; 20] = [
+const MAPS: [MapLayout; 21] = [
     MapLayout::of::<u32, u64>("GENERATION", 1),
     MapLayout::of::<u32, u64>("LEASE", 1),
     MapLayout::of::<u32, Config>("CONFIG", 1),
@@ -118,6 +118,7 @@ const MAPS: [MapLayout; 20] = [
     MapLayout::of::<Ipv6, Sender>("SENDERS", MAX_PEERS),
     MapLayout::of::<u32, Source>("SOURCES", MAX_SOURCES),
     MapLayout::of::<u32, Refusal>("REFUSED", MAX_SOURCES),
+    MapLayout::of::<u32, [[u8; 6]; 2]>("SUBSTITUTES", MAX_SOURCES),
     MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
     MapLayout::of::<Key<Ipv6>, NetworkId>("SUBNETS", MAX_SUBNETS),
     MapLayout::of::<Member, u32>("MEMBERS", MAX_MEMBERS),

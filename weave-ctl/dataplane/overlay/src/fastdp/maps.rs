@@ -40,6 +40,8 @@ pub struct Maps {
     senders: Table<Ipv6, Sender>,
     sources: Table<u32, Source>,
     refused: Hash<u32, Refusal>,
+    /// Chosen MAC addresses and their substitutes, by port.
+    pub(super) substitutes: Table<u32, [[u8; 6]; 2]>,
     /// Ports with a bandwidth limit.
     pub(super) limited: Table<u32, u32>,
     subnets: Trie<Ipv6, NetworkId>,
@@ -132,6 +134,7 @@ impl Maps {
             senders: Table::open(bpf_dir, "SENDERS")?,
             sources: Table::open(bpf_dir, "SOURCES")?,
             refused: Hash::open(bpf_dir, "REFUSED")?,
+            substitutes: Table::open(bpf_dir, "SUBSTITUTES")?,
             limited: Table::open(bpf_dir, "LIMITED")?,
             subnets,
             members: Table::open(bpf_dir, "MEMBERS")?,
@@ -381,6 +384,7 @@ impl Maps {
                 ("LISTENERS", maps.listeners.take_repaired()?),
                 ("SENDERS", maps.senders.take_repaired()?),
                 ("SOURCES", maps.sources.take_repaired()?),
+                ("SUBSTITUTES", maps.substitutes.take_repaired()?),
                 ("LIMITED", maps.limited.take_repaired()?),
                 ("SUBNETS", usize::from(maps.subnets.repair()?)),
                 ("MEMBERS", maps.members.take_repaired()?),

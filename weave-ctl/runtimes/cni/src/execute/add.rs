@@ -274,6 +274,7 @@ impl Cni {
             interface: attach::Interface {
                 name: request.attachment.ifname.clone(),
                 mac: request.mac.as_deref().map(parse).transpose()?,
+                substitute_mac: None,
                 mtu: config.mtu.unwrap_or(0),
                 hairpin: config.hairpin_mode.unwrap_or(true),
                 // Containers without a subnet of their own share the default subnet and need no filter.
