@@ -112,15 +112,21 @@ fn services_on_three_servers_find_each_other() {
                 .engine
                 .launch(&["--ipalloc-init=consensus=3", subnet, &first])?;
         }
-        for server in [&one, &two, &three] {
-            let setup = ["compose", "setup", "--project-directory", &server.project];
+        for (server, service) in [(&one, "web"), (&two, "db"), (&three, "cache")] {
+            let setup = [
+                "compose",
+                "setup",
+                "--project-directory",
+                &server.project,
+                service,
+            ];
             server.engine.host().weave(&setup)?.ok()?;
         }
 
         // Each server runs one service. Every container resolves and reaches all services by name.
-        one.compose(&["up", "-d", "--no-deps", "web"])?;
-        two.compose(&["up", "-d", "--no-deps", "db"])?;
-        three.compose(&["up", "-d", "--no-deps", "--scale", "cache=2", "cache"])?;
+        one.compose(&["up", "-d"])?;
+        two.compose(&["up", "-d"])?;
+        three.compose(&["up", "-d", "--scale", "cache=2"])?;
         let (web, db, cache) = (
             one.addresses("web")?,
             two.addresses("db")?,
@@ -145,7 +151,7 @@ fn services_on_three_servers_find_each_other() {
 
         // The first command of a new container can already resolve names.
         wait_for("a name in a new container", LIMIT, || {
-            one.compose(&["run", "--rm", "--no-deps", "web", "ping", "-c1", "-W1", "db"])
+            one.compose(&["run", "--rm", "web", "ping", "-c1", "-W1", "db"])
                 .map(Some)
         })?;
 
@@ -180,7 +186,7 @@ fn services_on_three_servers_find_each_other() {
         three.compose(&["down"])?;
         one.wait_found("web", "cache", &[])?;
         two.wait_found("db", "web", &web)?;
-        three.compose(&["up", "-d", "--no-deps", "cache"])?;
+        three.compose(&["up", "-d"])?;
         one.wait_found("web", "cache", &three.addresses("cache")?)?;
         Ok(())
     });

@@ -207,6 +207,7 @@ pub fn for_tests(tier: Tier) -> Result<()> {
     }
     if tier == Tier::Third {
         steps.push(crate::schemathesis::install);
+        steps.push(install_traefik);
     }
     install_test_packages(&programs);
     for step in steps {
@@ -215,6 +216,15 @@ pub fn for_tests(tier: Tier) -> Result<()> {
         }
     }
     crate::docker::unpack_engine()
+}
+
+/// Debian has no package for Traefik.
+fn install_traefik() -> Result<()> {
+    let directory = target().join("tools/traefik");
+    if directory.join("bin/traefik").exists() {
+        return Ok(());
+    }
+    crate::setup_kubernetes::from_conda_forge(&directory, &["traefik=3"])
 }
 
 fn install_test_packages(programs: &[(&str, &str)]) {

@@ -18,8 +18,12 @@ use super::scene::{Scene, THREE_HOSTS};
 
 /// Public address of the proxies' host.
 const FRONT: [u8; 4] = [198, 51, 1, 2];
-/// Proxies and their published ports.
-const PROXIES: [(&str, u16); 3] = [("nginx", 80), ("caddy", 8081), ("haproxy", 8082)];
+/// Name of a proxy in the guide, and its published port.
+type Proxy = (&'static str, u16);
+const NGINX: Proxy = ("nginx", 80);
+const CADDY: Proxy = ("Caddy", 8081);
+const HAPROXY: Proxy = ("HAProxy", 8082);
+const TRAEFIK: Proxy = ("Traefik", 8083);
 const CLIENTS_PER_PROXY: usize = 3;
 /// Pause between the requests of a client, which leaves processor time to other tests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(30);
@@ -27,6 +31,7 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(30);
 /// State that all clients share.
 #[derive(Default)]
 struct Clients {
+    proxies: Vec<Proxy>,
     /// Pairs of a proxy's port and a replica that has answered through it.
     answered: Mutex<BTreeSet<(u16, String)>>,
     failures: Mutex<Vec<String>>,
@@ -49,7 +54,7 @@ impl Clients {
 
     /// Waits until every proxy has used a replica.
     fn wait_served_by(&self, replica: &str) -> Result<()> {
-        for (proxy, port) in PROXIES {
+        for (proxy, port) in self.proxies.iter().copied() {
             let pair = (port, replica.to_owned());
             wait_for(&format!("{proxy} to use {replica}"), LIMIT, || {
                 Ok(self.answered.lock().unwrap().contains(&pair).then_some(()))
@@ -89,26 +94,48 @@ fn replace_all(scene: &Scene<'_>, update: &Page, clients: &Clients) -> Result<()
 #[test]
 #[ignore = "needs root, dpkg, Compose 2"]
 fn replicas_are_replaced_without_a_failed_request() {
-    Plan::mesh(3).test("rolling", |lab| {
+    replace_behind("rolling", &[NGINX, CADDY, HAPROXY]);
+}
+
+#[test]
+#[ignore = "needs root, dpkg, Compose 2, Traefik"]
+fn traefik_follows_replicas_on_other_hosts() {
+    replace_behind("traefik", &[TRAEFIK]);
+}
+
+fn replace_behind(name: &str, proxies: &[Proxy]) {
+    Plan::mesh(3).test(name, |lab| {
         let mut page = Page::read("docs/guides/reverse-proxy.md")?;
         let update = page.take("Update without downtime")?;
+        for (unused, _) in [CADDY, HAPROXY, TRAEFIK]
+            .iter()
+            .filter(|proxy| !proxies.contains(proxy))
+        {
+            page.take(&format!("Use {unused} instead"))?;
+        }
         let scene = Scene::boot(lab, &THREE_HOSTS)?;
         scene.install_compose()?;
         scene.prepare("reverse-proxy")?;
+        if proxies.contains(&TRAEFIK) {
+            scene.import_traefik()?;
+        }
         scene.create_cluster()?;
         follow(&scene, &page)?;
         let host = lab.host(1)?;
         for replica in replicas(&scene)? {
-            for (proxy, port) in PROXIES {
+            for (proxy, port) in proxies.iter().copied() {
                 wait_for(&format!("{proxy} to use {replica}"), LIMIT, || {
                     Ok((get(host, port)? == replica).then_some(()))
                 })?;
             }
         }
 
-        let clients = &Clients::default();
+        let clients = &Clients {
+            proxies: proxies.to_vec(),
+            ..Clients::default()
+        };
         let replaced = thread::scope(|scope| {
-            for (proxy, port) in PROXIES.repeat(CLIENTS_PER_PROXY) {
+            for (proxy, port) in proxies.repeat(CLIENTS_PER_PROXY) {
                 scope.spawn(move || clients.run(host, proxy, port));
             }
             let replaced = replace_all(&scene, &update, clients);

@@ -88,6 +88,12 @@ impl<'a> Scene<'a> {
         self.copy(compose_program()?, "/usr/local/lib/docker/cli-plugins")
     }
 
+    /// Gives the first host the image `traefik`.
+    pub(super) fn import_traefik(&self) -> Result<()> {
+        self.copy(target_dir().join("tools/traefik/bin/traefik"), "/usr/local/bin")?;
+        self.prepare("traefik")
+    }
+
     /// Gives the hosts Ansible, cloud-init, and SSH access to each other.
     pub(super) fn install_provisioning_tools(&self) -> Result<()> {
         let directory = tempfile::tempdir()?;

@@ -1,71 +1,106 @@
-//! `weave compose setup` with a project that has run before, and `doctor` on its volume (docs/reference/compose.md).
+//! `weave compose setup` with a project that has run before, and what `doctor` says without it (docs/reference/compose.md).
 
 use anyhow::{Result, ensure};
-use weave_tests::engine::{Engine, directory, need};
+use weave_tests::compose::{create_cluster, in_project, start_engines, write_file};
+use weave_tests::engine::Engine;
 use weave_tests::lab::Plan;
 use weave_tests::process::{LIMIT, wait_for};
 
+/// Only `db` and `web` can start at all.
 const FILE: &str = "
+x-box: &box {image: box, command: sleep 1000, stop_signal: SIGKILL, networks: [back]}
 services:
-  db: {image: box, command: sleep 1000, stop_signal: SIGKILL, networks: [back], volumes: ['data:/data']}
-  backup: {image: box, profiles: [tools], volumes: ['data:/data:ro']}
+  db: {<<: *box, volumes: ['data:/data'], scale: 1}
+  web:
+    <<: *box
+    depends_on: {db: {condition: service_healthy}, built: {condition: service_completed_successfully}}
+    networks: {back: {ipv6_address: 'fd00:7::5'}}
+  built: {build: missing, volumes: ['missing:/data'], networks: [missing]}
+  sidecar: {image: missing, pull_policy: always, network_mode: 'service:built', pid: 'service:built', volumes_from: [built]}
+  backup: {image: box, profiles: [tools], env_file: missing, volumes: ['data:/data:ro']}
 volumes:
   data: {}
+  missing: {external: true}
 networks:
+  missing: {external: true}
   back:
     internal: true
-    ipam: {config: [{subnet: 172.29.7.0/24}]}
+    enable_ipv6: true
+    ipam: {config: [{subnet: 'fd00:7::/64'}]}
 ";
-/// Defines `compose` as the program that weave chooses.
-const COMPOSE: &str = r#"compose() { if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi; }"#;
+const OWN_OVERRIDE: &str = "services: {web: {hostname: mine}}";
 
-/// Runs a script in the project's directory, and returns all that it prints.
-fn sh(engine: &Engine<'_>, script: &str) -> Result<String> {
-    let project = directory(engine.host())?.join("shop");
-    let weave = engine.host().binary().display();
-    engine.host().sh(&format!(
-        "set -e; exec 2>&1; {COMPOSE}; weave() {{ {weave} \"$@\"; }}; cd {}; {script}",
-        project.display()
-    ))
+/// Runs a script in the project's directory, which must print all these parts.
+fn expect(engine: &Engine<'_>, script: &str, parts: &[&str]) -> Result<()> {
+    let printed = in_project(engine, "shop", &format!("exec 2>&1; {script}"))?;
+    ensure!(
+        parts.iter().all(|part| printed.contains(part)),
+        "{script} should print {parts:?}:\n{printed}"
+    );
+    Ok(())
+}
+
+fn wait_output(engine: &Engine<'_>, script: &str, parts: &[&str]) -> Result<()> {
+    wait_for(script, LIMIT, || {
+        expect(engine, &format!("{script} || true"), parts).map(Some)
+    })
 }
 
 #[test]
-#[ignore = "needs root"]
-fn setup_moves_a_project_and_doctor_finds_its_split_volume() {
+#[ignore = "needs root, Compose 2"]
+fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
     Plan::mesh(2).test("setup", |lab| {
-        need("docker-compose")?;
-        let one = Engine::start(lab.host(1)?)?;
-        let two = Engine::start(lab.host(2)?)?;
-        let subnet = "--ipalloc-default-subnet=10.32.0.0/13";
-        one.launch(&[subnet])?;
-        two.launch(&[subnet, &one.host().address().to_string()])?;
-        for engine in [&one, &two] {
-            let project = directory(engine.host())?.join("shop");
-            std::fs::create_dir_all(&project)?;
-            std::fs::write(project.join("docker-compose.yml"), FILE)?;
+        let engines = start_engines(lab.hosts())?;
+        let (one, two) = (&engines[0], &engines[1]);
+        create_cluster(&engines)?;
+        for engine in &engines {
+            write_file(engine, "shop", "compose.yaml", FILE)?;
         }
+        write_file(two, "shop", "compose.override.yaml", OWN_OVERRIDE)?;
+        expect(two, "docker compose create db", &[])?;
 
-        let printed = sh(&one, "compose up --no-start db; weave compose setup")?;
-        for part in [
-            "docker-compose.override.yml",
-            "shop_back, shop_default",
-            "compose down",
-            "172.29.7.0/24",
-            "backup, db",
-        ] {
-            ensure!(printed.contains(part), "no {part} in {printed}");
-        }
-        sh(&one, "compose down; compose up -d db")?;
+        expect(
+            one,
+            "! weave-ctl compose setup db built",
+            &["compose setup built db sidecar"],
+        )?;
+        expect(
+            one,
+            "weave-ctl compose setup db; docker compose up -d --build --wait",
+            &["IPv6", "  built, sidecar\n"],
+        )?;
+        wait_output(two, "weave-ctl status dns", &["shop-db-1"])?;
+        wait_output(
+            two,
+            "weave-ctl doctor",
+            &["bridges in this host's Docker: shop_back"],
+        )?;
+        expect(
+            two,
+            "! weave-ctl compose setup",
+            &["db (on h1)", "compose setup built sidecar web"],
+        )?;
 
-        // The user's override file stays, and the printed setting loads both.
-        let script = "echo 'services: {db: {hostname: mine}}' >docker-compose.override.yml
-            weave compose setup | grep -o 'COMPOSE_FILE=.*' >setting
-            mv setting .env
-            grep mine docker-compose.override.yml
-            compose -p staging up -d db";
-        sh(&two, script)?;
+        // The choice and the user's override file both stay, and no command starts a second database.
+        let script = "weave-ctl compose setup web >/dev/null; weave-ctl compose setup";
+        expect(two, script, &["compose.weave.yaml", "docker compose down"])?;
+        expect(
+            two,
+            "docker compose down; docker compose up -d --wait; docker compose restart",
+            &[],
+        )?;
+        let script = "docker compose run --rm -T web sh -c 'busybox hostname; ping -c1 -w20 db'";
+        expect(two, script, &["mine"])?;
+        expect(
+            two,
+            "! docker compose run --rm -T db",
+            &["db does not run on this host"],
+        )?;
+        ensure!(two.sh("docker ps --all --format '{{.Names}}'")?.trim() == "shop-web-1");
+
+        expect(one, "docker compose -p staging up -d", &[])?;
         wait_for("an internal network for each project name", LIMIT, || {
-            let networks = one.host().report()?.networks;
+            let networks = two.host().report()?.networks;
             let exists = |name: &str| {
                 networks
                     .iter()
@@ -73,17 +108,27 @@ fn setup_moves_a_project_and_doctor_finds_its_split_volume() {
             };
             Ok((exists("shop_back") && exists("staging_back")).then_some(()))
         })?;
-        ensure!(
-            !one.host()
-                .weave(&["doctor", "--json"])?
-                .stdout
-                .contains("volume-split")
-        );
+        expect(one, "! weave-ctl doctor --json | grep volume-split", &[])?;
 
-        sh(&two, "compose up -d db")?;
-        wait_for("the finding about the volume", LIMIT, || {
-            let found = one.host().weave(&["doctor", "--json"])?.stdout;
-            Ok((found.contains("volume-split") && found.contains("shop_data")).then_some(()))
-        })
+        // The database moves.
+        expect(
+            two,
+            "weave-ctl compose setup db; docker compose up -d",
+            &["Volumes don't follow"],
+        )?;
+        wait_output(one, "weave-ctl doctor --json", &["volume-split", "shop_data"])?;
+        expect(one, "weave-ctl compose setup --none; docker compose up -d", &[])?;
+        ensure!(one.sh("docker ps --all --format '{{.Names}}'")?.trim() == "staging-db-1");
+
+        let left = in_project(
+            two,
+            "shop",
+            "weave-ctl compose undo >&2; ls -A; cat compose.override.yaml",
+        )?;
+        ensure!(
+            left == format!("compose.override.yaml\ncompose.yaml\n{OWN_OVERRIDE}"),
+            "{left}"
+        );
+        Ok(())
     });
 }

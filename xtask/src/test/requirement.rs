@@ -32,10 +32,11 @@ pub enum Requirement {
     Promtool,
     ProvisioningTools,
     Schemathesis,
+    Traefik,
 }
 
 impl Requirement {
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 18] = [
         Self::Root,
         Self::Bpf,
         Self::Esp,
@@ -53,6 +54,7 @@ impl Requirement {
         Self::Promtool,
         Self::ProvisioningTools,
         Self::Schemathesis,
+        Self::Traefik,
     ];
 
     /// Parses the text of an `ignore` attribute.
@@ -88,6 +90,7 @@ impl Requirement {
             Self::Promtool => "promtool",
             Self::ProvisioningTools => "provisioning tools",
             Self::Schemathesis => "schemathesis",
+            Self::Traefik => "Traefik",
         }
     }
 
@@ -122,6 +125,7 @@ impl Requirement {
             Self::Compose2 => &built(crate::docker::COMPOSE),
             Self::ProvisioningTools => &built(crate::provisioning::ARCHIVE),
             Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
+            Self::Traefik => &built("tools/traefik/bin/traefik"),
             // CRIU tests TCP repair on the loopback interface.
             Self::Criu => "ip link set lo up && criu check",
             Self::Dpkg => "test -e /var/lib/dpkg/status",
@@ -142,6 +146,7 @@ impl Requirement {
             Self::Kubernetes => "cargo xtask test kubernetes",
             Self::Helm => "cargo xtask setup --kubernetes=conda-forge",
             Self::Schemathesis => "run the tests with access to PyPI",
+            Self::Traefik => "install micromamba",
             Self::Compose2 => "install Docker's Compose plugin",
             Self::Criu => "install a version that supports this kernel",
             Self::Promtool => "install Prometheus",

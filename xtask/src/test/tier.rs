@@ -49,6 +49,8 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("nat::a_relay_never_has_the_plain_text", Tier::First),
     ("e2e::kernel", Tier::First),
     ("documents::the_line_for_developers_launches_the_fast_path", Tier::First),
+    // Traefik is a large download.
+    ("documents::reverse_proxy::traefik_follows_replicas_on_other_hosts", Tier::Third),
     // Fuzzing and soak tests.
     ("api::no_request_causes_a_server_error_or_a_response_outside_the_schema", Tier::Third),
     ("plugin::the_number_of_threads_does_not_grow_with_containers", Tier::Third),

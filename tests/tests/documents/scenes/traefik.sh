@@ -1,0 +1,1 @@
+[ "$(hostname)" != host1 ] || image traefik traefik 'TRAEFIK_GLOBAL_CHECKNEWVERSION=false exec traefik'
