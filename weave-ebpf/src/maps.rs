@@ -12,7 +12,7 @@ use weave_common::{
 };
 
 use crate::packet::Size;
-use crate::substitute::Words;
+use crate::substitute::Pair;
 
 /// Flag of maps that take memory only for the entries that they have.
 const ON_DEMAND: usize = aya_ebpf::bindings::BPF_F_NO_PREALLOC as usize;
@@ -58,7 +58,7 @@ pub static SOURCES: HashMap<u32, Source, { MAX_SOURCES as usize }, ON_DEMAND> = 
 
 /// MAC address that a user has chosen for a container, and its substitute, by the interface index of the port.
 #[btf_map]
-pub static SUBSTITUTES: HashMap<u32, [Words; 2], { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
+pub static SUBSTITUTES: HashMap<u32, Pair, { MAX_SOURCES as usize }, ON_DEMAND> = HashMap::new();
 
 /// Latest frame that source validation has dropped at each port, by interface index.
 #[btf_map]

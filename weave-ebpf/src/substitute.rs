@@ -19,7 +19,14 @@ use crate::packet::{ETH_LEN, ETH_P_ARP, ETH_P_IPV6, ifindex, protocol, store_at}
 use crate::spoof_ipv6::{NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, ROUTER_SOLICITATION};
 
 /// MAC address, in the words of a checksum.
-pub type Words = [u16; 3];
+type Words = [u16; 3];
+
+/// Value of `SUBSTITUTES`.
+#[repr(C)]
+pub struct Pair {
+    chosen: Words,
+    substitute: Words,
+}
 
 /// Offset of an ICMPv6 message without extension headers, in bytes.
 const ICMP: usize = ETH_LEN + Ipv6Hdr::LEN;
@@ -35,13 +42,13 @@ pub fn apply(ctx: &TcContext) {
 /// addressed to the container.
 #[inline(always)]
 pub fn revert(ctx: &TcContext) {
-    if let Some([chosen, substitute]) = addresses(ctx) {
+    if let Some(Pair { chosen, substitute }) = addresses(ctx) {
         replace(ctx, offset_of!(EthHdr, dst_addr), substitute, chosen);
     }
 }
 
 #[inline(always)]
-fn addresses(ctx: &TcContext) -> Option<&'static [Words; 2]> {
+fn addresses(ctx: &TcContext) -> Option<&'static Pair> {
     // SAFETY: an element of a hash map stays valid while the program runs.
     unsafe { SUBSTITUTES.get(ifindex(ctx)) }
 }
@@ -54,7 +61,7 @@ fn addresses(ctx: &TcContext) -> Option<&'static [Words; 2]> {
 #[inline(never)]
 unsafe extern "C" fn substitute_source(skb: *mut __sk_buff) -> u32 {
     let ctx = &TcContext::new(skb);
-    let Some([chosen, substitute]) = addresses(ctx) else {
+    let Some(Pair { chosen, substitute }) = addresses(ctx) else {
         return 0;
     };
     if !replace(ctx, offset_of!(EthHdr, src_addr), chosen, substitute) {

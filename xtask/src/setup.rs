@@ -224,7 +224,7 @@ fn install_traefik() -> Result<()> {
     if directory.join("bin/traefik").exists() {
         return Ok(());
     }
-    crate::setup_kubernetes::from_conda_forge(&directory, &["traefik=3"])
+    from_conda_forge(&directory, &["traefik=3"])
 }
 
 fn install_test_packages(programs: &[(&str, &str)]) {

@@ -148,8 +148,8 @@ fn a_chosen_mac_address_disturbs_no_other_network() {
     Plan::mesh(2).trusted().dual_stack().test("netmacs", |lab| {
         let one = Engine::start(lab.host(1)?)?;
         let two = Engine::start(lab.host(2)?)?;
-        one.launch(&[])?;
-        two.launch(&[&one.host().address().to_string()])?;
+        one.launch(&[POOL])?;
+        two.launch(&[POOL, &one.host().address().to_string()])?;
         let run = |engine: &Engine<'_>, name: &str, options: &str| {
             engine.sh(&format!(
                 "docker run -d --name {name} --stop-timeout 0 {options} box sleep 9999"
@@ -182,8 +182,8 @@ fn a_chosen_mac_address_disturbs_no_other_network() {
                 let ping = format!("docker exec {from} busybox ping {family} -c1 -W1 {to}");
                 wait_for(&ping, LIMIT, || engine.sh(&ping).map(Some))?;
             }
-            let findings = engine.sh("weave-ctl doctor || true")?;
-            ensure!(!findings.contains("spoof"), "{findings}");
+            let findings = engine.sh("weave-ctl doctor --json || true")?;
+            ensure!(!findings.contains("source-refused"), "{findings}");
         }
         Ok(())
     });

@@ -279,7 +279,7 @@ impl Attaching {
         usable::mtu(record.interface.mtu)?;
         // A container on another network may have the Ethernet address that the user has chosen.
         let is_chosen = same.is_none() && record.runtime.owns_interface() && record.interface.mac.is_some();
-        if is_chosen && state.control.node.networks().in_force().next().is_some() {
+        if is_chosen && state.control.node.networks().disjoint().next().is_some() {
             record.interface.substitute_mac = Some(local_unicast(rand::random()));
         }
         // The address is chosen here, so that the record can be saved while the interface is made.

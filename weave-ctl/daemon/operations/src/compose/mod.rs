@@ -233,6 +233,11 @@ async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
     let Some(ipam) = &report.ipam else {
         bail!("Named networks need address allocation. Set the option ipalloc-range on every host.");
     };
+    if report.network_pool().is_none() {
+        bail!(
+            "This cluster needs host keys for named networks. docs/reference/hosts.md describes the switch."
+        );
+    }
     let mut subnets = vec![(
         network::DEFAULT.to_owned(),
         ipam.default_subnet.parse().map_err(Failure::error)?,

@@ -58,7 +58,9 @@ impl Plan {
             let mut drivers = [network.driver.as_str(), network.ipam.driver.as_str()].into_iter();
             let foreign = drivers.find(|driver| *driver != host.driver && !REPLACED_DRIVERS.contains(driver));
             if network.external {
-                plan.add_external(&network.name, host);
+                if is_used {
+                    plan.add_external(&network.name, host);
+                }
             } else if let Some(driver) = foreign {
                 plan.leave(key, driver);
             } else if let Err(reason) = plan.add(key, network, host) {
@@ -144,6 +146,7 @@ impl Plan {
                 "enable_icc" if is_off => "a network policy (docs/reference/policy.md)",
                 "enable_ip_masquerade" if is_off && !network.internal => "'internal: true'",
                 "host_binding_ipv4" if value != "0.0.0.0" => "an address in each entry of 'ports'",
+                "com.docker.network.enable_ipv6" if is_off => continue,
                 own if own == MTU || own.starts_with("works.weave.") => continue,
                 _ => {
                     self.warnings.push(format!(

@@ -966,7 +966,6 @@ fn add<T>(list: &mut [T], count: &mut u8, addr: T) {
 
 /// Returns the link-local IPv6 address that an interface gets from its Ethernet address (RFC 4291, appendix A).
 #[must_use]
-#[must_use]
 pub fn link_local([a, b, c, d, e, f]: [u8; 6]) -> Ipv6Addr {
     let words = [[a ^ 2, b], [c, 0xff], [0xfe, d], [e, f]].map(u16::from_be_bytes);
     Ipv6Addr::new(0xfe80, 0, 0, 0, words[0], words[1], words[2], words[3])

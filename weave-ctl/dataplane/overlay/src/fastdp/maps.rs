@@ -370,7 +370,7 @@ impl Maps {
 
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
     /// entries by map.
-    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 11], MapsError> {
+    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 12], MapsError> {
         self.change(|maps| {
             if let Some(config) = maps.written_config
                 && maps.is_config_changed()?
