@@ -181,6 +181,7 @@ pub async fn apply(
             family,
             bridges,
             secondary,
+            exposed: &exposed,
             subnets: subnets(&exposed),
             named: exposed.iter().flat_map(|one| &one.named).copied().collect(),
         };
@@ -248,6 +249,7 @@ struct Table<'a> {
     family: &'static str,
     bridges: &'a Bridges,
     secondary: &'a BTreeSet<String>,
+    exposed: &'a [Exposed],
     subnets: Vec<Subnet>,
     named: BTreeSet<NamedSubnet>,
 }
@@ -453,6 +455,16 @@ impl Table<'_> {
         )
     }
 
+    /// Returns whether the host is in a subnet only for its own containers. Their replies return through it, so their published
+    /// ports can see the client. After `expose`, a rule of the user may lead to any container of any host.
+    fn is_only_gateway(&self, subnet: IpNetwork) -> bool {
+        let overlaps = |one: &&Exposed| one.cidr.contains(subnet.ip()) || subnet.contains(one.cidr.ip());
+        self.exposed
+            .iter()
+            .filter(overlaps)
+            .all(|one| !one.uses.contains(&Use::Expose))
+    }
+
     fn masquerading(&self, multicast: &str, local: &[IpNetwork]) -> String {
         let ip = self.family;
         let mut text =
@@ -470,6 +482,14 @@ impl Table<'_> {
         }
         for Subnet { network: net, .. } in self.subnets.iter().filter(|subnet| subnet.masquerade) {
             let _ = writeln!(text, "{ip} saddr {net} {ip} daddr {multicast} return");
+            if self.is_only_gateway(*net) {
+                let weave = &self.bridges.weave;
+                let is_published = format!(
+                    "ct status dnat iif != 0 iifname != \"{weave}\" meta priority != {}",
+                    Text(SERVICE)
+                );
+                let _ = writeln!(text, "{ip} daddr {net} {is_published} return");
+            }
             let _ = writeln!(text, "{ip} daddr {net} {ip} saddr != {net} masquerade");
             let _ = writeln!(text, "{ip} saddr {net} {ip} daddr != {net} masquerade");
         }
