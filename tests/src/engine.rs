@@ -187,7 +187,11 @@ impl<'a> Engine<'a> {
         self.start_dockerd_with(&[])
     }
 
-    fn start_dockerd_with(&mut self, extra_args: &[&str]) -> Result<()> {
+    /// As [`Engine::start_dockerd`], with further options.
+    ///
+    /// # Errors
+    /// If it does not start.
+    pub fn start_dockerd_with(&mut self, extra_args: &[&str]) -> Result<()> {
         let directory = directory(self.host)?.display().to_string();
         let mut command = self.command("sh")?;
         command.args(["-c", DOCKERD, "sh", &directory, self.host.netns()]);

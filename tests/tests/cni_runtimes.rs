@@ -2,12 +2,13 @@
 //! of Nomad are replayed.
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_tests::cri::{self, Containerd};
+use weave_tests::echo::{Client, Protocol, Server};
 use weave_tests::endpoints::{Endpoint, both_families};
 use weave_tests::engine::{self, need};
 use weave_tests::lab::{Host, Lab, Plan, Underlay, netns};
@@ -242,11 +243,20 @@ fn calls_of_nomad_are_replayed() {
         far.wait_ping(address(&result)?)?;
 
         // The published port is reachable from another host, this host, the task itself, and a container beside it.
-        let _server = netns::inside(task.netns(), || Ok(TcpListener::bind(("::", 80))?))?;
+        let _server = Server::start(task.netns(), 80, "task")?;
         let (neighbour, _) = runtime.attached("neighbour")?;
         for client in [other.netns(), host.netns(), task.netns(), neighbour.netns()] {
             wait_published(client, host)?;
         }
+        for (server, client) in host.both_families()?.into_iter().zip(other.both_families()?) {
+            let answer =
+                Client::reach(other.netns(), Protocol::Tcp, (server, 8080).into(), "task")?.request()?;
+            ensure!(answer.client == client, "{answer:?}");
+        }
+        ensure!(
+            result["dns"]["nameservers"] == json!([result["ips"][0]["gateway"]]),
+            "{result}"
+        );
         runtime
             .call("DEL", &neighbour, "eth0", &weave_tests::runtime::config("1.0.0"))?
             .ok()?;

@@ -7,6 +7,7 @@ mod exits;
 mod images;
 mod life;
 mod outside;
+mod own_address;
 mod plugin;
 mod pods;
 mod programs;

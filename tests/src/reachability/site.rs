@@ -564,6 +564,7 @@ impl<'a> Site<'a> {
             ))?;
         }
         let eth0 = match container.eth0 {
+            Some(_) if container.method == AttachMethod::Plugin => Some(self.gwbridge_address(container)?),
             Some(_) => self.read_interface(node, "eth0")?.pop(),
             None => None,
         };
@@ -586,12 +587,28 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
+    /// Returns Docker's address for a container of the plugin. On a named network, the container doesn't show it.
+    fn gwbridge_address(&self, container: &Container) -> Result<Ipv4Addr> {
+        let node = Node::Container(container.number);
+        let printed = self
+            .host(container.host)
+            .sh(&format!("docker inspect {node} docker_gwbridge"))?;
+        let [own, bridge]: [Value; 2] = serde_json::from_str(&printed)?;
+        let id = own["Id"].as_str().context("no ID")?;
+        let address = bridge["Containers"][id]["IPv4Address"]
+            .as_str()
+            .context("no address")?;
+        Ok(address.trim_end_matches("/16").parse()?)
+    }
+
     /// Records the first interface of a container of Docker's plugin, and returns the addresses of all.
     fn read_plugin_interfaces(&mut self, container: &Container) -> Result<Vec<Ipv4Addr>> {
         let node = Node::Container(container.number);
         let mut addresses = Vec::new();
-        for index in (0..container.subnets.len()).rev() {
-            addresses.extend(self.read_interface(node, &format!("ethwe{index}"))?);
+        let in_plugin_group = ["-n", self.netns(node), "-j", "link", "show", "group", "0x7767"];
+        let links: Vec<Value> = serde_json::from_str(&netns::ip(&in_plugin_group)?)?;
+        for name in links.iter().rev().filter_map(|link| link["ifname"].as_str()) {
+            addresses.extend(self.read_interface(node, name)?);
         }
         addresses.sort_unstable();
         Ok(addresses)

@@ -38,7 +38,16 @@ fn address(engine: &Engine, container: &str, network: &str) -> Result<String> {
 
 /// Checks that a container reaches its host on `docker_gwbridge` only with the address that Docker has given it.
 fn check_gwbridge(engine: &Engine) -> Result<()> {
-    engine.run_with("box", &["--net=front", "--name=forger", "--cap-add=NET_ADMIN"])?;
+    // The label turns off the translation, which would correct the forged address.
+    engine.run_with(
+        "box",
+        &[
+            "--net=front",
+            "--name=forger",
+            "--label=weave.interface=ethwe",
+            "--cap-add=NET_ADMIN",
+        ],
+    )?;
     let host = engine.host();
     let gateway = host.sh("docker exec forger ip route | awk '/^default/ {print $3}'")?;
     let gateway: Ipv4Addr = gateway.trim().parse()?;
@@ -138,7 +147,7 @@ fn docker_networks_are_named_networks() {
         two.run("stray", "lone")?;
         wait_printed(&one, &["network", "ls"], |listed| listed.contains("lone"))?;
         two.weave(&["reset"])?.ok()?;
-        ensure!(!two.host().sh("docker exec stray ip link")?.contains("ethwe"));
+        ensure!(!two.host().sh("docker exec stray ip link")?.contains("eth0"));
         wait_printed(&one, &["network", "ls"], |listed| !listed.contains("lone"))?;
         one.weave(&["network", "create", "--subnet=10.41.8.0/24", "thief"])?
             .ok()?;
@@ -146,7 +155,7 @@ fn docker_networks_are_named_networks() {
         wait_printed(&two, &["doctor"], |found| {
             found.contains("container stray is cut off")
         })?;
-        ensure!(!two.host().sh("docker exec stray ip link")?.contains("ethwe"));
+        ensure!(!two.host().sh("docker exec stray ip link")?.contains("eth0"));
         two.host().sh("docker restart --time 0 client")?;
         two.wait_ping("client", address(&one, "web", "front")?)?;
         Ok(())

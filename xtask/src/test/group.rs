@@ -64,6 +64,7 @@ const GROUPS: [Group; 4] = [
             "plugin::stopped_containers_start_whatever_happens_to_the_network",
             "policy::exits::a_container_with_rules_does_not_start_if_the_daemon_dies_meanwhile",
             "policy::exits::rules_hold_on_dockers_interfaces_from_the_first_packet_and_without_the_daemon",
+            "policy::own_address::a_container_on_a_named_network_has_one_address_and_keeps_its_rules",
             "policy::plugin::plugin_containers_have_their_rules_from_the_first_packet",
             "policy::sandbox::a_sandbox_reaches_what_its_label_lists_and_nothing_else",
         ],

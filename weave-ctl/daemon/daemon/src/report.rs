@@ -64,6 +64,7 @@ impl Reporter {
             .extend(self.inventory.lost().into_iter().map(Notice::Lost));
         let not_isolated = self.endpoints.not_isolated().into_iter();
         report.notices.extend(not_isolated.map(Notice::NotIsolated));
+        report.notices.extend(self.endpoints.degraded().await);
         if let (Some(dns), Some(server), Some(options)) = (&mut report.dns, &self.dns, &self.options.dns) {
             dns.upstream = server.upstream();
             dns.address = server.address().to_string();

@@ -106,7 +106,8 @@ async fn warn_of_exit(wanted: &[Wanted], ns: &Netns, env: &Env) {
         Wanted::Network(name) => Some(name.as_str()),
         Wanted::Exact(_) | Wanted::Any(_) => None,
     }));
-    if names.is_empty() || !routes::has_default(ns).await.unwrap_or_default() {
+    let has_default = async { routes::has_default(&Netlink::open(ns).await?).await };
+    if names.is_empty() || !has_default.await.unwrap_or_default() {
         return;
     }
     // The request to attach reports a daemon that doesn't answer.

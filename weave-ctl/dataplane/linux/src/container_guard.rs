@@ -10,18 +10,21 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use crate::firewall::nft;
-use crate::nfnetlink::kernel::{self, EQUAL, NOT_EQUAL};
-use crate::nfnetlink::{self, compare, discard, expression, load, message, nested, number, numbers, text};
+use crate::nfnetlink::kernel::{self, EQUAL, META_FAMILY, NOT_EQUAL};
+use crate::nfnetlink::{self, compare, discard, load, message, meta, nested, number, text};
+use crate::omissions::Function;
 use crate::{NetError, Netlink, Netns, namespaces, plugin_pair, secondary};
 
 const TABLE: &str = "weave-guard";
 const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// Beginning of the names that runtimes give to interfaces.
-const RUNTIME_PREFIX: &str = "eth";
 /// Maximum number of interfaces in a rule. The kernel allows 128 expressions.
 const MAX_INTERFACES: usize = 100;
-/// `NFT_META_NFPROTO`.
-const META_FAMILY: u32 = 15;
+
+/// Function of having the table exactly while the container has rules.
+pub const FUNCTION: Function = Function {
+    effect: "interfaces that Docker adds later may be open or closed regardless of network policy",
+    advice: "check that the kernel has nftables, and restart the container",
+};
 
 /// Base chain, with the `NFT_META_*` keys of the interface that its packets use.
 struct Chain {
@@ -29,6 +32,7 @@ struct Chain {
     hook: u32,
     interface_index: u32,
     interface_name: u32,
+    interface_group: u32,
 }
 
 const PREROUTING: Chain = Chain {
@@ -36,12 +40,14 @@ const PREROUTING: Chain = Chain {
     hook: 0,
     interface_index: 4,
     interface_name: 6,
+    interface_group: 21,
 };
 const POSTROUTING: Chain = Chain {
     name: "postrouting",
     hook: 4,
     interface_index: 5,
     interface_name: 7,
+    interface_group: 22,
 };
 
 /// Content of the table.
@@ -120,10 +126,12 @@ impl Chain {
             if is_sandbox {
                 compare(NOT_EQUAL, b"lo\0")
             } else {
-                compare(EQUAL, RUNTIME_PREFIX.as_bytes())
+                compare(EQUAL, plugin_pair::RUNTIME_PREFIX.as_bytes())
             },
             meta(self.interface_name),
             compare(NOT_EQUAL, plugin_pair::GUEST_PREFIX.as_bytes()),
+            meta(self.interface_group),
+            compare(NOT_EQUAL, &plugin_pair::GUEST_GROUP.to_ne_bytes()),
         ]);
         self.drop_if(conditions)
     }
@@ -192,9 +200,4 @@ fn command(kind: u16, flags: i32, attributes: &[Vec<u8>]) -> Vec<u8> {
 
 fn table(kind: u16, flags: i32) -> Vec<u8> {
     command(kind, flags, &[text(1, TABLE)])
-}
-
-/// Encodes an expression that loads a property of the packet into register 1.
-fn meta(key: u32) -> Vec<u8> {
-    expression("meta", &numbers(&[(1, 1), (2, key)]))
 }

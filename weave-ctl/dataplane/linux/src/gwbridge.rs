@@ -7,7 +7,7 @@
 //!
 //! A port whose filters the kernel refuses is set down, which the container cannot undo.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::Ipv6Addr;
 
 use libc::{BPF_RET, SKF_AD_OFF, SKF_AD_VLAN_TAG_PRESENT};
 use netlink_packet_route::RouteNetlinkMessage as Message;
@@ -17,6 +17,7 @@ use super::classic_bpf::{
     self, IPV6_SOURCE, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_bytes, if_equal, if_source, statement,
 };
 use super::link::Link;
+use super::own_address::{self, Gateway};
 use super::{Mac, NetError, Netlink, Netns, TcDirection};
 
 /// Name of the bridge, and of its Docker network.
@@ -94,6 +95,59 @@ impl Port {
         self.host.set_up(&self.link).await
     }
 
+    /// Confines a starting container to the addresses of its interface. Never replaces a filter, because a container that
+    /// runs can change those.
+    ///
+    /// # Errors
+    /// If the container is gone, or the kernel lacks `cls_bpf`.
+    pub async fn confine_starting(&self, guest: &Netlink) -> Result<(), NetError> {
+        let exit = self.exit(guest).await?;
+        let mac = exit.mac.ok_or(NetError::NotAttached)?;
+        let mut addresses = own_address::given_addresses(guest, None, exit.index).await?;
+        // Docker gives one address of each family.
+        addresses.dedup_by_key(|address| address.is_ipv4());
+        self.filter_or_close(mac, &addresses, Existing::Keep).await
+    }
+
+    /// Returns the host's end.
+    #[must_use]
+    pub fn link(&self) -> &Link {
+        &self.link
+    }
+
+    /// Returns the container's end.
+    ///
+    /// # Errors
+    /// If it is gone.
+    pub async fn exit(&self, guest: &Netlink) -> Result<Link, NetError> {
+        let exit = guest.link_by_index(self.link.peer.unwrap_or_default()).await?;
+        exit.ok_or(NetError::NotAttached)
+    }
+
+    /// Returns the host's IPv4 and MAC address on the bridge.
+    ///
+    /// # Errors
+    /// If it has no address there.
+    pub async fn gateway(&self) -> Result<Gateway, NetError> {
+        let addresses = self.host.addresses(self.link.master.unwrap_or_default()).await?;
+        Ok(Gateway {
+            address: addresses.first().ok_or(NetError::NotAttached)?.ip(),
+            mac: self.bridge_mac,
+        })
+    }
+
+    /// Returns whether the bridge has an IPv6 subnet.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn has_ipv6(&self) -> Result<bool, NetError> {
+        let addresses = self
+            .host
+            .ipv6_addresses_in(None, self.link.master.unwrap_or_default())
+            .await?;
+        Ok(!addresses.is_empty())
+    }
+
     async fn filter_or_close(
         &self,
         mac: Mac,
@@ -126,35 +180,6 @@ impl Port {
             classic_bpf::filter(&self.link, TcDirection::Egress, PRIORITY, &received),
         ]
     }
-}
-
-/// Confines a starting container to the addresses of its interface. Never replaces a filter, because a container that
-/// runs can change those. Returns `false` if it is too early: Docker has not set the default route yet.
-///
-/// # Errors
-/// If the container is gone, or the kernel lacks `cls_bpf`.
-pub async fn confine_starting(container: &Netns) -> Result<bool, NetError> {
-    let guest = Netlink::open(container).await?;
-    let routes = guest
-        .routes(Ipv4Addr::UNSPECIFIED.into(), libc::RT_TABLE_UNSPEC)
-        .await?;
-    if !routes
-        .iter()
-        .any(|route| route.header.destination_prefix_length == 0)
-    {
-        return Ok(false);
-    }
-    let Some(port) = Port::find(container).await? else {
-        return Ok(true);
-    };
-    let index = port.link.peer.unwrap_or_default();
-    let interface = guest.link_by_index(index).await?;
-    let mac = interface.and_then(|link| link.mac).ok_or(NetError::NotAttached)?;
-    let mut addresses = guest.all_addresses_in(None, index).await?;
-    // Docker gives one address of each family.
-    addresses.dedup_by_key(|address| address.is_ipv4());
-    port.filter_or_close(mac, &addresses, Existing::Keep).await?;
-    Ok(true)
 }
 
 fn pass() -> Program {

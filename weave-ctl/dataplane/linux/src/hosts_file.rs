@@ -8,6 +8,13 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use super::container_file;
+use crate::omissions::Function;
+
+/// Function of having the weave addresses in the file.
+pub const FUNCTION: Function = Function {
+    effect: "the host name may not resolve to the weave address",
+    advice: "let weave write to Docker's data directory, and restart the container",
+};
 
 /// Fixed end of the file.
 const LOCALHOST: &str = "
@@ -77,6 +84,56 @@ pub fn text(addresses: &[IpAddr], fqdn: Option<&str>, hostname: &str, hosts: &[S
 /// If it is not a regular file, or cannot be read at once.
 pub fn read(path: &Path) -> io::Result<String> {
     container_file::read(path)
+}
+
+/// Changes the lines of a hosts file in place, so that Docker can go on updating it.
+///
+/// # Errors
+/// If the file is not a regular file, or cannot be read or written.
+pub fn edit(path: &Path, change: impl FnOnce(&mut Lines)) -> io::Result<()> {
+    let text = read(path)?;
+    let mut lines = Lines(text.lines().map(str::to_owned).collect());
+    change(&mut lines);
+    if !text.lines().eq(&lines.0) {
+        container_file::write(path, &(lines.0.join("\n") + "\n"))?;
+    }
+    Ok(())
+}
+
+/// Lines of a hosts file that Docker has written. It ends with a line `ADDRESS<tab>NAMES` for each address of the container.
+#[derive(Debug)]
+pub struct Lines(Vec<String>);
+
+impl Lines {
+    /// Writes an IPv4 address in its plain form. Docker 28 writes those from an IPAM plugin as `::ffff:ADDRESS`.
+    pub fn unmap(&mut self, address: IpAddr) {
+        let mapped = format!("::ffff:{address}\t");
+        for line in &mut self.0 {
+            if let Some(names) = line.strip_prefix(&mapped) {
+                *line = format!("{address}\t{names}");
+            }
+        }
+    }
+
+    /// Makes one of the container's addresses the first for its host name.
+    pub fn prefer(&mut self, address: IpAddr, all: &[IpAddr]) {
+        let first = all.iter().filter_map(|one| self.position(*one)).min();
+        if let Some((first, own)) = first.zip(self.position(address)) {
+            self.0.swap(first, own);
+        }
+    }
+
+    /// Removes the line for an address of the container. Docker doesn't recognise it after [`Self::unmap`].
+    pub fn remove(&mut self, address: IpAddr) {
+        if let Some(position) = self.position(address) {
+            self.0.remove(position);
+        }
+    }
+
+    fn position(&self, address: IpAddr) -> Option<usize> {
+        let start = format!("{address}\t");
+        self.0.iter().rposition(|line| line.starts_with(&start))
+    }
 }
 
 /// Returns the first address of a name in the text of a hosts file.
@@ -183,5 +240,23 @@ fd00::7          six
         assert_eq!(text, "new\n");
         assert_eq!(fs::read_to_string(&path).unwrap(), "new\ndocker\n");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
+    }
+
+    #[test]
+    fn only_dockers_lines_for_the_container_are_edited() {
+        let all: [IpAddr; 2] = ["10.40.0.1", "10.41.0.1"].map(|text| text.parse().unwrap());
+        let given = [
+            "::ffff:10.40.0.11\tother",
+            "10.40.0.1\textra",
+            "::ffff:10.40.0.1\tme",
+            "::ffff:10.41.0.1\tme",
+        ];
+        let mut lines = Lines(given.map(str::to_owned).into());
+        lines.unmap(all[0]);
+        lines.unmap(all[1]);
+        lines.prefer(all[1], &all);
+        assert_eq!(lines.0, [given[0], given[1], "10.41.0.1\tme", "10.40.0.1\tme"]);
+        lines.remove(all[0]);
+        assert_eq!(lines.0, [given[0], given[1], "10.41.0.1\tme"]);
     }
 }

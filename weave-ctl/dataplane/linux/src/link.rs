@@ -531,7 +531,7 @@ fn links(answers: Vec<Message>) -> impl Iterator<Item = Link> {
 
 /// Returns the message that adds or removes an address. An IPv6 address is usable at once: the allocator has ensured
 /// that no other container has it.
-fn address_message(link: &Link, address: IpNetwork) -> AddressMessage {
+pub(crate) fn address_message(link: &Link, address: IpNetwork) -> AddressMessage {
     match address {
         IpNetwork::V4(address) => AddressMessageBuilder::<Ipv4Addr>::new()
             .index(link.index)

@@ -64,9 +64,13 @@ pub(crate) mod kernel {
     pub(crate) const TRANSPORT_HEADER: u32 = 2;
     pub(crate) const EQUAL: u32 = 0;
     pub(crate) const NOT_EQUAL: u32 = 1;
+    /// `NFT_META_NFPROTO`.
+    pub(crate) const META_FAMILY: u32 = 15;
+    pub(crate) const SOURCE_NAT: u32 = 0;
     pub(crate) const DESTINATION_NAT: u32 = 1;
     pub(crate) const INET: u8 = 1;
     pub(crate) const IPV4: u8 = 2;
+    pub(crate) const IPV6: u8 = 10;
 }
 
 /// Returns a batch whose messages take effect together, or not at all.
@@ -96,4 +100,15 @@ pub(crate) fn numbers(all: &[(u16, u32)]) -> Vec<Vec<u8>> {
 pub(crate) fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
     let data = nested(3, &[attribute(1, value)]);
     expression("cmp", &[number(1, 1), number(2, operator), data])
+}
+
+/// Encodes an expression that loads a property of the packet into register 1.
+pub(crate) fn meta(key: u32) -> Vec<u8> {
+    expression("meta", &numbers(&[(1, 1), (2, key)]))
+}
+
+/// Encodes an expression that loads a constant into a register.
+pub(crate) fn set(register: u32, value: &[u8]) -> Vec<u8> {
+    let attributes = [number(1, register), nested(2, &[attribute(1, value)])];
+    expression("immediate", &attributes)
 }

@@ -1,6 +1,7 @@
 //! Interfaces of Docker's network plugin (control.md 4.9). Weave creates the pair of interfaces; Docker moves one end
-//! into the container, renames it to `ethwe0`, `ethwe1`, … and sets its address.
+//! into the container, renames it to `eth0` or `ethwe0`, and sets its address.
 
+use netlink_packet_route::link::LinkAttribute;
 use rtnetlink::LinkUnspec;
 use weave_types::address::IpNetwork;
 use weave_types::ipv6_range::Ipv6Range;
@@ -15,10 +16,49 @@ pub const HOST_END: &str = "vethwl";
 pub const GUEST_END: &str = "vethwg";
 /// Name prefix of the container ends that Docker must not find yet.
 const HIDDEN_END: &str = "vethwh";
-/// Name prefix of the interfaces in containers; Docker appends a number.
+/// Name prefix of the interfaces in containers on the default network; Docker appends a number.
 pub const GUEST_PREFIX: &str = "ethwe";
+/// Name prefix that runtimes use for their own interfaces, and the plugin on named networks.
+pub const RUNTIME_PREFIX: &str = "eth";
+/// Link group of the container ends. Unlike name and index, it stays the same when Docker moves them.
+pub(crate) const GUEST_GROUP: u32 = 0x7767;
 /// Number of characters of Docker's endpoint ID in interface names.
 const ID_LENGTH: usize = 9;
+
+/// Pair that Docker has set up in a container.
+#[derive(Debug)]
+pub struct Interface {
+    /// Host end.
+    pub port: Link,
+    /// Container end.
+    pub link: Link,
+    /// Addresses of the container end, IPv4 first.
+    pub addresses: Vec<IpNetwork>,
+}
+
+/// Returns the plugin's interfaces that are up in a container.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn interfaces(host: &Netlink, guest: &Netlink) -> Result<Vec<Interface>, NetError> {
+    let mut all = Vec::new();
+    for link in guest.links().await? {
+        if let Some(peer) = link.peer.filter(|_| link.up && link.peer_nsid.is_some())
+            && let Some(port) = host.link_by_index(peer).await?
+            && port.name.starts_with(HOST_END)
+            && port.peer == Some(link.index)
+            && crate::secondary::leads_into(host, &port, guest.ns()).await?
+        {
+            let addresses = guest.all_addresses_in(None, link.index).await?;
+            all.push(Interface {
+                port,
+                link,
+                addresses,
+            });
+        }
+    }
+    Ok(all)
+}
 
 /// Returns the name of the host end for the ID of a Docker endpoint.
 #[must_use]
@@ -82,7 +122,14 @@ pub async fn create(
     let addrs = ipv6::complete(ipv6::range_of(&bridge), addrs);
     let prepare = async {
         ipv6::disable(nl, port).await?;
-        pair::limit_packet_size(nl, &nl.link(&guest_end).await?).await?;
+        let guest = nl.link(&guest_end).await?;
+        pair::limit_packet_size(nl, &guest).await?;
+        nl.set(
+            "set the group of an interface",
+            guest.index,
+            LinkAttribute::Group(GUEST_GROUP),
+        )
+        .await?;
         Identity::new(mac, addrs.iter().map(IpNetwork::ip))
             .seen_as(substitute_mac)
             .write(nl, host.index)

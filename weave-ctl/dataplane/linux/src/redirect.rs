@@ -11,7 +11,7 @@ use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::nfnetlink::{
-    attribute, compare, discard, expression, kernel, load, message, nested, number, numbers, text,
+    attribute, compare, discard, expression, kernel, load, message, nested, number, numbers, set, text,
     transaction,
 };
 use crate::service::{Protocol, conntrack};
@@ -31,6 +31,14 @@ const MAX_GUARDED: usize = 200;
 const CHAIN: &str = "output";
 /// Priority before the NAT rules of iptables and Docker (-100), because the first NAT rule that matches is final.
 const PRIORITY: i32 = -110;
+
+/// What the table [`SERVFAIL`] does with NXDOMAIN. Either way, resolvers report a temporary failure.
+#[derive(Clone, Copy)]
+enum Nxdomain {
+    Rewrite,
+    /// For containers in a user namespace, where newer kernels let no rule change a packet.
+    Drop,
+}
 
 /// Active redirect. It lasts until [`Redirect::end`], or until all copies of its descriptor are closed.
 pub struct Redirect(Socket);
@@ -57,9 +65,16 @@ impl Redirect {
     /// # Errors
     /// If the kernel refuses: `EOPNOTSUPP` before Linux 5.12, `EEXIST` or `EPERM` if the table exists already.
     pub fn begin(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> io::Result<Self> {
-        // The kernel has answered when `send` returns, so the socket never has to wait.
-        let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
-        raw_netlink::exchange(&socket, &batch(from, to, except), |_| {})?;
+        let create = |nxdomain| {
+            // The kernel has answered when `send` returns, so the socket never has to wait.
+            let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
+            raw_netlink::exchange(&socket, &batch(from, to, except, nxdomain), |_| {})?;
+            io::Result::Ok(socket)
+        };
+        let socket = match create(Nxdomain::Rewrite) {
+            Err(error) if error.raw_os_error() == Some(libc::EPERM) => create(Nxdomain::Drop)?,
+            created => created?,
+        };
         forget_udp_flows(from);
         Ok(Self(socket))
     }
@@ -134,7 +149,7 @@ fn forget_udp_flows(server: SocketAddrV4) {
 }
 
 /// Returns the messages of one transaction that creates the table, the chain and the rule.
-fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> Vec<u8> {
+fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec<u8> {
     use kernel::{DESTINATION_NAT, IPV4, NETWORK_HEADER, NOT_EQUAL, TABLE_OWNER};
     let create = (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
     // The first argument of each attribute is its type in `nf_tables.h`: `NFTA_TABLE_*`, `NFTA_HOOK_*` and so on.
@@ -155,14 +170,14 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr) -> Vec<u8> {
     let last = (libc::NLM_F_CREATE | libc::NLM_F_APPEND | libc::NLM_F_ACK) as u16;
     transaction(&[
         command(kernel::NEW_TABLE, create, &table),
-        servfail_table(*from.ip(), except),
+        servfail_table(*from.ip(), except, nxdomain),
         command(kernel::NEW_CHAIN, create, &chain(TABLE, "nat", PRIORITY)),
         command(kernel::NEW_RULE, last, &rule),
     ])
 }
 
 /// Returns the messages that create or replace the table [`SERVFAIL`]. Responses to `except` stay as they are.
-fn servfail_table(server: Ipv4Addr, except: Ipv4Addr) -> Vec<u8> {
+fn servfail_table(server: Ipv4Addr, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec<u8> {
     use kernel::{EQUAL, NETWORK_HEADER, NOT_EQUAL, TRANSPORT_HEADER};
     let create = libc::NLM_F_CREATE as u16;
     let rule_for = |protocol: i32, rest: &[Vec<u8>]| {
@@ -181,7 +196,7 @@ fn servfail_table(server: Ipv4Addr, except: Ipv4Addr) -> Vec<u8> {
         command(kernel::NEW_TABLE, create, &[text(1, SERVFAIL)]),
         command(kernel::NEW_CHAIN, create, &chain(SERVFAIL, "filter", RAW)),
         command(kernel::DELETE_RULE, 0, &[text(1, SERVFAIL), text(2, CHAIN)]),
-        rule_for(libc::IPPROTO_UDP, &replace_nxdomain(8)),
+        rule_for(libc::IPPROTO_UDP, &replace_nxdomain(8, nxdomain)),
     ];
     // Docker sends each response over TCP with one write, behind two bytes of length. Linux 5.12 has no offsets from the
     // start of the data, so each length of the TCP header gets a rule.
@@ -195,32 +210,33 @@ fn servfail_table(server: Ipv4Addr, except: Ipv4Addr) -> Vec<u8> {
             load(TRANSPORT_HEADER, start + 4, 2),
             compare(EQUAL, &[0, 1]),
         ];
-        expressions.extend(replace_nxdomain(start));
+        expressions.extend(replace_nxdomain(start, nxdomain));
         all.push(rule_for(libc::IPPROTO_TCP, &expressions));
     }
     all.concat()
 }
 
-/// Encodes the expressions that turn NXDOMAIN into SERVFAIL in a DNS message, which begins `start` bytes after the start of
+/// Encodes the expressions that rewrite or drop NXDOMAIN in a DNS message, which begins `start` bytes after the start of
 /// the transport header.
-fn replace_nxdomain(start: u32) -> [Vec<u8>; 5] {
+fn replace_nxdomain(start: u32, nxdomain: Nxdomain) -> Vec<Vec<u8>> {
     use kernel::{EQUAL, TRANSPORT_HEADER};
     const NXDOMAIN: u8 = 3;
     /// With the flag "recursion available".
     const SERVER_FAILURE: u8 = 0x82;
     // RFC 1035, 4.1.1.
     let rcode = start + 3;
-    [
+    let mut expressions = vec![
         load(TRANSPORT_HEADER, rcode, 1),
         mask(0x0f),
         compare(EQUAL, &[NXDOMAIN]),
-        set(1, &[SERVER_FAILURE]),
-        // Stores register 1. The loopback interface neither computes nor checks the checksum.
-        expression(
-            "payload",
-            &numbers(&[(5, 1), (2, TRANSPORT_HEADER), (3, rcode), (4, 1)]),
-        ),
-    ]
+    ];
+    // Stores register 1. The loopback interface neither computes nor checks the checksum.
+    let store = numbers(&[(5, 1), (2, TRANSPORT_HEADER), (3, rcode), (4, 1)]);
+    match nxdomain {
+        Nxdomain::Rewrite => expressions.extend([set(1, &[SERVER_FAILURE]), expression("payload", &store)]),
+        Nxdomain::Drop => expressions.push(discard()),
+    }
+    expressions
 }
 
 /// Encodes an expression that keeps only these bits of the byte in register 1.
@@ -260,17 +276,12 @@ fn is_for(to: SocketAddrV4) -> [Vec<u8>; 4] {
     ]
 }
 
-/// Encodes an expression that loads a constant into a register.
-fn set(register: u32, value: &[u8]) -> Vec<u8> {
-    let attributes = [number(1, register), nested(2, &[attribute(1, value)])];
-    expression("immediate", &attributes)
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use std::io::{Read as _, Write as _};
     use std::net::{TcpListener, TcpStream, UdpSocket};
+    use std::process::{Command, Stdio};
     use std::time::Duration;
 
     use super::*;
@@ -357,6 +368,30 @@ mod tests {
             assert_eq!(query("127.0.0.1", theirs), "ours");
             drop(redirect);
             assert_eq!(query("127.0.0.1", theirs), "theirs");
+        })
+        .await
+        .unwrap();
+    }
+
+    /// As under Docker's `userns-remap`.
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn redirect_works_in_a_user_namespace() {
+        let mut owner = Command::new("unshare")
+            .args(["--user", "--net", "sh", "-c", "echo; read line"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        owner.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let ns = Netns::of_pid(owner.id()).unwrap();
+        owner.wait().unwrap();
+        ip(&ns, "link set lo up").await;
+        ns.run(|| {
+            let theirs = spawn_server("127.0.0.11:53".parse().unwrap(), "theirs");
+            let ours = spawn_server("127.0.0.12:0".parse().unwrap(), "ours");
+            let _redirect = Redirect::begin(theirs, ours, *ours.ip()).unwrap();
+            assert_eq!(query("127.0.0.1", theirs), "ours");
         })
         .await
         .unwrap();

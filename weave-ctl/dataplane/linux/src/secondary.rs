@@ -11,7 +11,7 @@ use weave_types::address::IpNetwork;
 use crate::identity::Identity;
 use crate::link::{Link, container_bridges};
 use crate::marks::Mark;
-use crate::{NetError, Netlink, Netns, bridge};
+use crate::{NetError, Netlink, Netns, bridge, own_address};
 
 /// Interface inside a container, with the place that it leads to.
 #[derive(Debug)]
@@ -66,12 +66,12 @@ async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<End, NetError> {
     })
 }
 
-/// Returns the present addresses of an interface in the namespace `nsid`; `None` until its runtime has set it up.
+/// Returns the addresses that the host sees of an interface in the namespace `nsid`; `None` until its runtime has set it up.
 ///
 /// # Errors
 /// If the kernel does not list the addresses.
 pub async fn identity(nl: &Netlink, nsid: i32, interface: &Link) -> Result<Option<Identity>, NetError> {
-    let addresses = nl.all_addresses_in(Some(nsid), interface.index).await?;
+    let addresses = own_address::given_addresses(nl, Some(nsid), interface.index).await?;
     if !interface.up || addresses.is_empty() {
         return Ok(None);
     }

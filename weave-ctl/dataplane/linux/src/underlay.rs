@@ -131,7 +131,7 @@ pub async fn path_of(nl: &Netlink, flow: Flow) -> Result<Path, NetError> {
 }
 
 /// Returns the MTU of a route, in bytes, if it has one.
-fn mtu(route: &RouteMessage) -> Option<u32> {
+pub(super) fn mtu(route: &RouteMessage) -> Option<u32> {
     let metrics = route.attributes.iter().flat_map(|attribute| match attribute {
         RouteAttribute::Metrics(metrics) => metrics.as_slice(),
         _ => &[],

@@ -405,7 +405,7 @@ impl State {
             let tables = block_in_place(|| self.compiler.compile(world));
             let untracked = connections::containers(nl, world, enforcer.untracked(&tables)).await;
             let host = self.after_nat.then_some(nl.ns());
-            connections::track_accepted(&untracked, host, &mut enforcer).await;
+            connections::track_existing(&untracked, host, &mut enforcer).await;
             // A change of names alone does not show in the tables.
             let is_new = self.tables != tables || world.has_other_names_than(&self.world);
             let flags = if is_new { None } else { flags };
@@ -414,7 +414,7 @@ impl State {
             let failed =
                 block_in_place(|| self.write(&mut enforcer, world, (tables, flags), (ports, &exits)))?;
             // Further connections may have been accepted meanwhile.
-            connections::track_accepted(&untracked, host, &mut enforcer).await;
+            connections::track_existing(&untracked, host, &mut enforcer).await;
             let earlier = std::mem::replace(&mut self.world, Arc::clone(world));
             if (is_new || routes) && world.may_forbid_more_than(&earlier) {
                 let containers = connections::containers(nl, world, self.restricted().collect()).await;

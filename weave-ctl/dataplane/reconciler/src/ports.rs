@@ -10,6 +10,7 @@ use weave_linux::bridge_check::{self, NOT_IN_BRIDGE};
 use weave_linux::identity::Identity;
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
+use weave_linux::omissions::Function;
 use weave_linux::{Mac, NetError, expose, ps};
 use weave_node::Input;
 use weave_node::policy::{FreeSources, PolicyInput, PortChange, PortInfo, Sender};
@@ -171,6 +172,11 @@ pub(crate) async fn find_attached(host: Arc<Shared>) {
     host.node.tell(Input::Attached(found.unwrap_or_default())).await;
 }
 
+const SOURCE_CHECK: Function = Function {
+    effect: "source addresses are not checked, and traffic bypasses the fast path",
+    advice: "fix the error above; the daemon keeps trying",
+};
+
 impl Ports {
     pub(crate) fn new(on_deleted: OnDeleted) -> Self {
         Self {
@@ -189,7 +195,7 @@ impl Ports {
     }
 
     /// Attaches the BPF program to a port. Without the program, its traffic takes the bridge, and its source addresses are not
-    /// checked. A failure is logged, and the next scan tries again.
+    /// checked. A failure is reported, and the next scan tries again.
     fn attach_program(
         &mut self,
         config: &Config,
@@ -220,12 +226,11 @@ impl Ports {
             }) => datapath.substitute_mac(name, *ifindex, chosen, mac),
             _ => datapath.add_port(name, *ifindex),
         };
-        match validated.and(added) {
+        let attached = validated.and(added);
+        SOURCE_CHECK.record_at(*ifindex, attached.as_ref().map(|_| ()));
+        match attached {
             // A short-lived container may be gone already.
-            Err(error) if nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex) => {
-                tracing::warn!(%error, port = %name, "cannot check the source addresses of a container");
-                Err(error)
-            }
+            Err(error) if nix::net::if_::if_nametoindex(name.as_str()) == Ok(*ifindex) => Err(error),
             _ => Ok(()),
         }
     }

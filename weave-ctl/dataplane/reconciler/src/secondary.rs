@@ -9,6 +9,7 @@ use weave_linux::bridge::is_port;
 use weave_linux::identity::Identity;
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
+use weave_linux::omissions::Function;
 use weave_linux::secondary::{self, End, Interface};
 use weave_node::Input;
 use weave_node::policy::{Interfaces, OtherInterfaces, PolicyInput};
@@ -21,6 +22,11 @@ use crate::overlays::Overlays;
 
 /// Interval at which the interfaces of all containers are listed. The host gets no notification of one without a port.
 const LIST_INTERVAL: Duration = Duration::from_secs(15);
+
+const FLOW_COUNTS: Function = Function {
+    effect: "'weave flows' misses the traffic on an interface that weave has not made",
+    advice: "weave restart",
+};
 
 /// Interface that a runtime has made for a container, but not yet moved into it.
 #[derive(Debug)]
@@ -203,10 +209,8 @@ impl SecondaryPorts {
     ) -> Result<&mut Secondary, NetError> {
         if !self.found.ports.contains_key(&port.index)
             && let Some(programs) = overlays.programs_mut()
-            && let Err(error) = programs.count_flows(&port.name)
-            && nix::net::if_::if_nametoindex(port.name.as_str()).is_ok()
         {
-            tracing::warn!(%error, port = %port.name, "flows through a container's secondary port are not counted");
+            FLOW_COUNTS.record_at(port.index, programs.count_flows(&port.name));
         }
         let (info, secondary) = self.found.ports.entry(port.index).or_default();
         *info = crate::ports::info(port);

@@ -169,6 +169,18 @@ pub enum Notice {
     LabelIgnored(String),
     /// The container with this name has had rules, and has lost its last weave interface.
     CutOff(String),
+    /// Containers run without a function that weave could not provide.
+    #[serde(rename_all = "PascalCase")]
+    Degraded {
+        /// Names of the containers.
+        containers: Vec<String>,
+        /// What happens without the function.
+        effect: String,
+        /// Why it is missing.
+        reason: String,
+        /// What the user can do.
+        advice: String,
+    },
     /// The sandbox with this name has the capability `NET_RAW`.
     RawSockets(String),
     /// Docker's network `weave` is missing, or not as the options say.

@@ -32,6 +32,7 @@ pub enum Code {
     ConfigurationLost,
     ConnectionLimit,
     ConnectionPending,
+    ContainerDegraded,
     ContainerDetached,
     ContainerNotAttached,
     ContainerUnplugged,

@@ -5,7 +5,7 @@ use weave_common::Counters;
 use weave_types::address::IpNetwork;
 
 use super::containers::RECENT;
-use super::{Code, Finding, View, seconds};
+use super::{Code, Finding, View, list, seconds};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let report = view.report;
@@ -124,6 +124,8 @@ fn noticed(notice: &Notice) -> Finding {
             .why("it has left its last weave network, which does not end a sandbox or a network policy")
             .run(format!("to apply its rules again: docker network connect weave {name}"))
             .run(format!("to end them: weave detach {name}")),
+        Notice::Degraded { containers, effect, reason, advice } => Finding::warning(Code::ContainerDegraded, format!("for {}, {effect}: {reason}", list(containers)))
+            .run(advice),
         Notice::RawSockets(name) => Finding::note(Code::RawSockets, format!("the sandbox {name} has the capability NET_RAW"))
             .why("with raw sockets it can signal to its neighbours, and send packets through an interface that Docker has just added")
             .run("create it again with --cap-drop=NET_RAW"),

@@ -9,6 +9,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use weave_common::policy::{ICMP, ICMPV6, TCP, UDP};
 use weave_dns_server::client::{self, Mode};
 use weave_linux::container::Container;
+use weave_linux::own_address::Translation;
 use weave_linux::{Netlink, Netns, namespaces, underlay};
 use weave_names::search::SearchList;
 use weave_policy::workload::Port;
@@ -136,6 +137,13 @@ pub(crate) fn destination(test: &Test) -> Option<(IpAddr, Port)> {
     }
 }
 
+/// Returns the source address that rules see on a path out of a container.
+async fn source_at_port(guest: &Netlink, path: &underlay::Path) -> anyhow::Result<IpAddr> {
+    let link = guest.link_by_index(path.oif).await?;
+    let given = link.and_then(|link| Translation::at(&link)?.given_for(path.source));
+    Ok(given.map_or(path.source, |given| given.ip()))
+}
+
 pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker) -> anyhow::Result<Outcome> {
     let Probe { address, test } = probe;
     let ifindex = world.port_of(address);
@@ -162,9 +170,10 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker)
                     all.find(|(_, ip)| *ip == address).map(|(index, _)| index)
                 }
             };
-            return Ok(match underlay::path_to(&Netlink::open(&ns).await?, to).await {
+            let guest = Netlink::open(&ns).await?;
+            return Ok(match underlay::path_to(&guest, to).await {
                 Ok(path) => Outcome::Route {
-                    source: path.source,
+                    source: source_at_port(&guest, &path).await?,
                     gateway: path.gateway,
                     is_weave: path.local || Some(path.oif) == own,
                     device: path.device,

@@ -78,7 +78,8 @@ pub struct DockerContainer {
 pub(crate) struct NetworkEndpoint {
     #[serde(rename = "EndpointID")]
     pub(crate) id: String,
-
+    #[serde(rename = "NetworkID")]
+    pub(crate) network_id: String,
     pub(crate) aliases: Option<Vec<String>>,
     /// All names for Docker's own DNS server (since API 1.44).
     #[serde(rename = "DNSNames")]

@@ -226,8 +226,12 @@ impl Known {
     pub(crate) async fn read_starting(&self, directory: PathBuf) -> Option<DockerContainer> {
         let id = directory.file_name()?.to_str()?;
         let mut entry = self.entries.lock().await.get(id).cloned().unwrap_or_default();
+        let hosts_file = directory.join("hosts");
         entry.directory = Some(directory);
-        spawn_blocking(move || entry.read()).await.ok()?
+        let mut found = spawn_blocking(move || entry.read()).await.ok()??;
+        // The engine saves this path only after the first start.
+        found.hosts_file.get_or_insert(hosts_file);
+        Some(found)
     }
 
     /// Describes a container without the API, if it runs. After a power failure the file still says so, which is why the

@@ -8,8 +8,9 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify, Semaphore, watch};
 use weave_api_types::Notice;
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Slot, Wanted, qualify};
-use weave_linux::container::{Container, may_use_raw_sockets};
-use weave_linux::{NetError, container_guard, plugin_pair};
+use weave_linux::container::{Container, may_configure_network, may_use_raw_sockets};
+use weave_linux::omissions::Function;
+use weave_linux::{NetError, Netns, container_guard, own_address, plugin_pair};
 use weave_names::containers::{self, Asker};
 use weave_node::{ContainerLife, RequestError};
 
@@ -18,8 +19,9 @@ use crate::inspect::{DockerContainer, NetworkEndpoint};
 use crate::known::Known;
 use crate::lookup::{self, ContainerState};
 use crate::options::ProxyOptions;
-use crate::plugin::confinement;
-use crate::plugin::container_dns::ContainerDns;
+use crate::plugin::container_dns::RESOLVER;
+use crate::plugin::finishing::Finisher;
+use crate::plugin::gateway_bridge;
 use crate::plugin::network::{self, Keeper, Problem};
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
 use crate::service::Settings;
@@ -42,6 +44,15 @@ const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the engine's files are checked while its API is silent.
 const FILE_INTERVAL: Duration = Duration::from_millis(200);
 
+const BANDWIDTH_LIMIT: Function = Function {
+    effect: "the bandwidth is not limited",
+    advice: "correct the label, and create the container again",
+};
+const ALLOWED_SOURCES: Function = Function {
+    effect: "packets from additional source addresses are dropped",
+    ..BANDWIDTH_LIMIT
+};
+
 /// Watcher of one Docker engine.
 pub(crate) struct Watcher {
     endpoints: Endpoints,
@@ -49,7 +60,7 @@ pub(crate) struct Watcher {
     docker: String,
     proxy: ProxyOptions,
     pub(crate) tracker: Tracker,
-    container_dns: ContainerDns,
+    finisher: Arc<Finisher>,
     /// Keeper of the Docker network `weave`; `None` if that is not to be created.
     network: Option<Mutex<Keeper>>,
     network_removed: Notify,
@@ -61,6 +72,8 @@ pub(crate) struct Watcher {
     failed: Mutex<BTreeSet<String>>,
     /// Containers that have had rules, and have lost their last weave interface.
     cut_off: Mutex<BTreeSet<String>>,
+    /// Main processes of the containers that could delete the table for their own address.
+    net_admins: Mutex<BTreeMap<String, u32>>,
     /// Containers that run.
     running: Mutex<BTreeSet<String>>,
     /// Containers of Docker's first list that WeaveDNS does not know yet; `None` before that list.
@@ -77,7 +90,12 @@ enum UpdateError {
 }
 
 impl Watcher {
-    pub(crate) fn new(endpoints: Endpoints, settings: &Settings, dns: ContainerDns, driver: String) -> Self {
+    pub(crate) fn new(
+        endpoints: Endpoints,
+        settings: &Settings,
+        finisher: Arc<Finisher>,
+        driver: String,
+    ) -> Self {
         let network = match endpoints.settings().default_subnet {
             Some(subnet) if !driver.is_empty() => {
                 let run_dir = settings.paths.run_dir.clone();
@@ -92,7 +110,8 @@ impl Watcher {
             docker: settings.api.clone(),
             proxy: settings.proxy.clone(),
             tracker: Tracker::default(),
-            container_dns: dns,
+            finisher,
+            net_admins: Mutex::default(),
             network: network.map(Mutex::new),
             network_removed: Notify::new(),
             permits: Semaphore::new(MAX_CONCURRENT),
@@ -122,6 +141,7 @@ impl Watcher {
                 for id in self.cut_off.lock().await.iter() {
                     self.tracker.ask(id);
                 }
+                self.find_flushed().await;
                 for id in self.known.signalled_long_ago().await {
                     self.ask_if_running(&id).await;
                 }
@@ -150,6 +170,19 @@ impl Watcher {
             self.release_queries(),
             self.follow_files()
         );
+    }
+
+    /// Gives a turn to the containers that have run `nft flush ruleset`, and so have lost their outbound traffic.
+    async fn find_flushed(&self) {
+        let all = self.net_admins.lock().await.clone();
+        for (id, pid) in all {
+            if let Ok(ns) = Netns::of_pid(pid)
+                && !own_address::has_table(&ns).await
+            {
+                self.net_admins.lock().await.remove(&id);
+                self.tracker.ask(&id);
+            }
+        }
     }
 
     /// Finds the containers that the engine starts before its API answers. Never returns.
@@ -236,7 +269,7 @@ impl Watcher {
             ContainerEvent::Disconnected => {
                 self.is_connected.send_replace(false);
                 availability::set_serving(false);
-                return;
+                return self.finisher.on_engine_stopped().await;
             }
             ContainerEvent::NetworkRemoved => return self.network_removed.notify_one(),
             ContainerEvent::ContainerLife(life) => life,
@@ -290,9 +323,10 @@ impl Watcher {
     /// Forgets what belongs to one run of a container.
     async fn on_end(&self, id: &str) {
         self.set_client(id, None);
+        self.net_admins.lock().await.remove(id);
         self.cut_off.lock().await.remove(id);
         crate::notices::set(&sandbox_key(id), None);
-        self.container_dns.leave(&sandbox_key(id)).await;
+        self.finisher.dns.leave(&sandbox_key(id)).await;
     }
 
     fn set_client(&self, id: &str, client: Option<containers::Container>) {
@@ -449,29 +483,25 @@ impl Watcher {
         *waiting = if requested.is_some() { found.pid } else { None };
         let mut result = self.update_own(turn, &found, &opened, requested).await;
         // Any network of Docker would point the sandbox at Docker's DNS server, which it must not reach.
-        if is_sandbox_without_plugin && self.endpoints.lock(id).await.record().is_some() {
-            self.container_dns
-                .leave_except(&label, Some(opened.ns.id()))
-                .await;
-            self.container_dns
-                .serve(&label, opened.ns.clone(), Asker::container(&client_key(id)));
+        if is_sandbox_without_plugin && let Some(record) = self.endpoints.lock(id).await.record() {
+            self.finisher.dns.leave_except(&label, Some(opened.ns.id())).await;
+            self.serve_dns(&label, &record.port, &found, &opened).await;
+        }
+        // Each container gets another turn when the API begins to answer.
+        let may_finish = *self.is_connected.borrow() && !ours.is_empty();
+        if may_finish {
+            result = result.and(self.finish(&found, &opened).await);
         }
         for (endpoint, port) in found.endpoints.iter().zip(&ports) {
             let slot = self.endpoints.lock(port).await;
             if slot.record().is_some() {
-                self.container_dns
-                    .serve(&endpoint.id, opened.ns.clone(), Asker::container(&client_key(id)));
+                self.serve_dns(&endpoint.id, port, &found, &opened).await;
                 let described = self.describe(slot, &found, &opened, endpoint).await;
                 control.node.zone().write().containers.mark_described(port);
                 result = result.and(described.map_err(UpdateError::from));
             }
         }
-        // Each container gets another turn when the API begins to answer.
-        let is_connected = *self.is_connected.borrow();
-        if is_connected
-            && !ours.is_empty()
-            && let Err(error) = confinement::confirm(&self.docker, &found.id, &opened.ns).await
-        {
+        if may_finish && let Err(error) = gateway_bridge::confine(&self.docker, &found.id, &opened.ns).await {
             tracing::warn!(%error, "cannot confine a container on docker_gwbridge, trying again later");
             // Neither a silent engine nor the end of the container closes the port.
             if error.errno().is_some_and(|errno| errno != libc::ENODEV) {
@@ -481,6 +511,28 @@ impl Watcher {
             self.failed.lock().await.insert(id.clone());
         }
         result
+    }
+
+    async fn serve_dns(&self, endpoint: &str, port: &str, found: &DockerContainer, opened: &Container) {
+        let asker = Asker::container(&client_key(&found.id));
+        let served = self.finisher.dns.serve(endpoint, opened.ns.clone(), asker).await;
+        let on_host = self.endpoints.control().dns_address();
+        let asks_host = on_host.is_some_and(|server| found.dns.contains(&server.ip().to_string()));
+        RESOLVER.record(port, if asks_host { Ok(()) } else { served });
+    }
+
+    async fn finish(&self, found: &DockerContainer, opened: &Container) -> Result<(), UpdateError> {
+        let own = self
+            .finisher
+            .update(found, &opened.ns)
+            .await
+            .map_err(Error::from)?;
+        if own.is_some()
+            && let Some(pid) = found.pid.filter(|pid| may_configure_network(*pid))
+        {
+            self.net_admins.lock().await.insert(found.id.clone(), pid);
+        }
+        Ok(())
     }
 
     /// Returns whether a container without an interface of the plugin is cut off, because it has had rules.
@@ -585,26 +637,18 @@ impl Watcher {
         endpoint: &NetworkEndpoint,
     ) -> Result<(), Error> {
         let mut record = found.record(opened).await?;
-        let name = &found.name;
         record.runtime = Runtime::Plugin;
         record.options.dns = true;
         // Docker has started the container, so an invalid limit cannot refuse it any more.
-        match found.bandwidth() {
-            Ok(limits) => record.container.limits = limits,
-            Err(error) => tracing::warn!(
-                %error,
-                container = %name,
-                "cannot limit the bandwidth of a container"
-            ),
-        }
-        match found.sources() {
-            Ok(sources) => record.container.sources = sources,
-            Err(error) => tracing::warn!(
-                %error,
-                container = %name,
-                "a container may send only from its own addresses"
-            ),
-        }
+        let port = plugin_pair::port(&endpoint.id);
+        BANDWIDTH_LIMIT.record(
+            &port,
+            found.bandwidth().map(|limits| record.container.limits = limits),
+        );
+        ALLOWED_SOURCES.record(
+            &port,
+            found.sources().map(|sources| record.container.sources = sources),
+        );
         let given = endpoint.given.as_ref().and_then(|given| given.ipv4.as_ref());
         record.container.has_fixed_address = given.is_some_and(|address| !address.is_empty());
         if let Some(domain) = &self.endpoints.settings().domain {

@@ -16,7 +16,7 @@ use weave_linux::attach::{AttachRequest, attach};
 use weave_linux::link::{Link, check_name};
 use weave_linux::marks::Mark;
 use weave_linux::routes::Route;
-use weave_linux::{NetError, Netns, bandwidth, plugin_pair, underlay};
+use weave_linux::{NetError, Netns, bandwidth, hosts_file, plugin_pair, underlay};
 use weave_node_handle::IfRemoved;
 use weave_policy::records::Endpoint;
 use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork, ipv4};
@@ -26,6 +26,7 @@ use weave_types::sources::Sources;
 use weave_types::usable;
 
 use crate::control::Pending;
+use crate::degraded::{self, FORMER_ADDRESS, NAMES};
 use crate::{Assigned, Choices, Endpoints, Error, Record, Runtime, Slot, State, check_network, locked};
 use weave_node::RequestError;
 use weave_node::policy::Labelling;
@@ -172,6 +173,8 @@ struct Attaching {
     unsaved: std::sync::Mutex<Vec<Pending>>,
     /// Addresses that were taken for [`Record::inherited`].
     second: std::sync::Mutex<Vec<Address>>,
+    /// Reasons why earlier addresses could not be taken again.
+    lost: std::sync::Mutex<Vec<String>>,
 }
 
 impl Slot {
@@ -290,6 +293,7 @@ impl Attaching {
         Ok(Self {
             owned: state.control.lookup(&slot.key).await?,
             unsaved: std::sync::Mutex::default(),
+            lost: std::sync::Mutex::default(),
             second: std::sync::Mutex::default(),
             slot,
             before,
@@ -335,7 +339,12 @@ impl Attaching {
         let unsaved = |why| format!("this host may forget the container when weave restarts: {why}");
         notes.extend(saved.err().map(unsaved));
         state.succeed(&record).await;
-        notes.extend(self.register(&record, request.is_explicit).await);
+        if self.port.is_none() || request.is_explicit {
+            FORMER_ADDRESS.record(&record.port, degraded::outcome(&locked(&self.lost)));
+        }
+        let unregistered = self.register(&record, request.is_explicit).await;
+        NAMES.record(&record.port, degraded::outcome(&unregistered));
+        notes.extend(unregistered);
         let shared = state.not_isolated(&addresses).into_iter();
         notes.extend(shared.map(|text| {
             format!("{text}: use a named network ('weave network create'); see docs/reference/isolation.md")
@@ -487,12 +496,7 @@ impl Attaching {
             Err(error) if error.is_temporary() || error.is_cancelled() => return Err(error),
             Err(_) if address.allocated => self.take(record, &Wanted::Any(subnet)).await?,
             Err(error) => {
-                tracing::warn!(
-                    %error,
-                    container = %record.container.name,
-                    address = %address.cidr,
-                    "a container cannot have its address again"
-                );
+                locked(&self.lost).push(format!("cannot claim {}: {error}", address.cidr));
                 return Ok(());
             }
         };
@@ -502,11 +506,7 @@ impl Attaching {
     /// Gives a new interface an address on the named network that an outdated address was given for.
     async fn replace(&self, record: &mut Record, outdated: IpNetwork) -> Result<(), Error> {
         let Some(name) = self.earlier_network(outdated) else {
-            tracing::warn!(
-                container = %record.container.name,
-                address = %outdated,
-                "a container cannot have its address again, which now belongs to a named network"
-            );
+            locked(&self.lost).push(format!("{outdated} now belongs to a named network"));
             return Ok(());
         };
         let taken = self.take(record, &Wanted::Network(name.clone())).await?;
@@ -629,8 +629,8 @@ impl Attaching {
                         let addresses = state.complete(&request.addrs);
                         let files = &record.container.files;
                         match files.rewrite_hosts(&addresses, &record.options.add_hosts) {
-                            Err(error) if !is_explicit => notes.push(error.to_string()),
-                            rewritten => rewritten?,
+                            Err(error) if is_explicit => return Err(error.into()),
+                            rewritten => hosts_file::FUNCTION.record(&record.port, rewritten),
                         }
                     }
                     Ok::<_, Error>(())

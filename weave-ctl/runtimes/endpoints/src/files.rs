@@ -33,7 +33,8 @@ pub struct Files {
 }
 
 /// Returns the path at which this daemon finds a file of the host.
-fn on_host(path: &Path) -> PathBuf {
+#[must_use]
+pub fn on_host(path: &Path) -> PathBuf {
     match path.strip_prefix("/") {
         Ok(relative) if !path.exists() => Path::new(HOST_ROOT).join(relative),
         _ => path.to_owned(),
@@ -107,7 +108,9 @@ impl State {
                 "{name} keeps its nameservers: it has no route to WeaveDNS at {server}"
             ));
         }
-        match resolv_conf::add(&path, server, self.settings.domain.as_ref()?) {
+        let added = resolv_conf::add(&path, server, self.settings.domain.as_ref()?);
+        crate::degraded::NAMESERVER.record(&record.port, added.as_ref().map(|_| ()));
+        match added {
             Ok(Addition::Added) => None,
             Ok(Addition::Embedded) => Some(format!(
                 "{name} keeps Docker's own nameserver, for the names of its Docker networks; start it with \

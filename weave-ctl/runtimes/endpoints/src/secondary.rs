@@ -67,7 +67,7 @@ impl State {
             Ok::<_, NetError>(())
         };
         if let Err(error) = removed.await {
-            tracing::warn!(%error, "interfaces that a container gets from now on may stay closed");
+            container_guard::FUNCTION.record(&record.port, Err(error));
         }
     }
 

@@ -113,15 +113,17 @@ impl Enforcer {
         Ok(self.banks.set_addresses(changes)?)
     }
 
-    /// Returns the ports that have egress rules in `tables`, and may have accepted TCP connections that the programs have
-    /// not tracked. These need [`Self::track`].
+    /// Returns the ports whose rules in `tables` depend on TCP connections that the programs may not have tracked. These need
+    /// [`Self::track`], and secondary ports also [`Self::track_opened`].
     #[must_use]
     pub fn untracked(&self, tables: &Tables) -> Vec<u32> {
-        let has_egress_rules = |sets: [u32; 2]| sets[Direction::Egress as usize] != PortRules::OPEN;
         let untracked = tables.ports.iter().filter(|(ifindex, new)| {
             let old = self.banks.rule_sets(**ifindex);
-            has_egress_rules(new.rule_sets)
-                && old.is_some_and(|old| self.flows.is_new || !has_egress_rules(old))
+            let gets_rules = |direction: Direction| {
+                let has_rules = |sets: [u32; 2]| sets[direction as usize] != PortRules::OPEN;
+                has_rules(new.rule_sets) && old.is_some_and(|old| self.flows.is_new || !has_rules(old))
+            };
+            gets_rules(Direction::Egress) || new.is_secondary != 0 && gets_rules(Direction::Ingress)
         });
         untracked.map(|(ifindex, _)| *ifindex).collect()
     }
@@ -132,6 +134,19 @@ impl Enforcer {
     /// If the BPF program that records the connection cannot be loaded or run.
     pub fn track(&mut self, ifindex: u32, local: SocketAddr, remote: SocketAddr) -> anyhow::Result<()> {
         self.remember(ifindex, Direction::Ingress, probe::acknowledgement(remote, local))
+    }
+
+    /// Enters a TCP connection that the container behind a port has opened.
+    ///
+    /// # Errors
+    /// As [`Self::track`].
+    pub fn track_opened(
+        &mut self,
+        ifindex: u32,
+        local: SocketAddr,
+        remote: SocketAddr,
+    ) -> anyhow::Result<()> {
+        self.remember(ifindex, Direction::Egress, probe::acknowledgement(local, remote))
     }
 
     /// Lets the reset of a TCP connection leave a port, although the rules forbid the connection.

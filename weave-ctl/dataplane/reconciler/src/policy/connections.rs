@@ -8,6 +8,7 @@ use std::sync::Arc;
 use tokio::task::block_in_place;
 use weave_common::policy::{TCP, UDP};
 use weave_linux::connections::{self, Connection};
+use weave_linux::omissions::Function;
 use weave_linux::service::conntrack::{self, Flow};
 use weave_linux::{Netlink, Netns};
 use weave_overlay::policy::{Enforcer, Names};
@@ -18,6 +19,11 @@ use weave_policy::world::{LocalPort, World};
 
 /// Number of sockets above which a change of the rules lists none of a container.
 const MAX_SOCKETS: usize = 1 << 18;
+
+const RESETS: Function = Function {
+    effect: "connections from before a change of network policy may go on, although it forbids them",
+    advice: "restart the container; to reset connections, weave needs a kernel with CONFIG_INET_DIAG_DESTROY",
+};
 
 /// Container of this host, whose sockets can be listed.
 pub(super) struct Container<'a> {
@@ -80,8 +86,9 @@ impl Translations {
 }
 
 /// Enters the TCP connections that containers have accepted, so that they can go on sending under their first egress
-/// rules. `host`: namespace whose connection tracking knows all connections, also those of a pod in a virtual machine.
-pub(super) async fn track_accepted(
+/// rules. At a secondary port, also enters those that they have opened, because a translation may hide their sockets.
+/// `host`: namespace whose connection tracking knows all connections, also those of a pod in a virtual machine.
+pub(super) async fn track_existing(
     containers: &[Container<'_>],
     host: Option<&Netns>,
     enforcer: &mut Enforcer,
@@ -94,11 +101,21 @@ pub(super) async fn track_accepted(
     for container in containers {
         let entered = async {
             let sockets = container.connections(MAX_SOCKETS).await?.into_iter();
-            let sockets = sockets.filter(|one| one.protocol == TCP && one.is_accepted);
+            let (accepted, opened): (Vec<_>, Vec<_>) = sockets
+                .filter(|one| one.protocol == TCP)
+                .partition(|one| one.is_accepted);
+            if container.port.secondary.is_some() {
+                block_in_place(|| {
+                    opened
+                        .iter()
+                        .try_for_each(|one| enforcer.track_opened(container.ifindex, one.local, one.remote))
+                })?;
+            }
             let flows = tracked
                 .iter()
                 .filter(|flow| container.port.addresses.contains(&flow.destination.ip()));
-            let mut all = sockets
+            let mut all = accepted
+                .iter()
                 .map(|one| (one.local, one.remote))
                 .chain(flows.map(|flow| (flow.destination, flow.seen_as)));
             block_in_place(|| {
@@ -211,11 +228,7 @@ impl Container<'_> {
             Ok(count) => {
                 tracing::info!(count, container = %name, "Reset connections that network policy forbids now")
             }
-            Err(error) => tracing::warn!(
-                %error, container = %name,
-                "cannot reset the connections that network policy forbids now (the kernel needs \
-                 CONFIG_INET_DIAG_DESTROY); restart the container to end them"
-            ),
+            Err(error) => RESETS.record_at(self.ifindex, Err(error)),
         }
     }
 }

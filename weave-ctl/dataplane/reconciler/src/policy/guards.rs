@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_linux::container_guard::{self, Guard};
-use weave_linux::{Netlink, namespaces};
+use weave_linux::{NetError, Netlink, namespaces};
 use weave_node::policy::Interfaces;
 use weave_policy::world::World;
 
@@ -68,10 +68,8 @@ impl Guards {
             let container = containers.open(Some(nsid)).await;
             let Some(entry) = wanted else {
                 self.0.remove(&nsid);
-                if let Some(container) = container
-                    && let Err(error) = container_guard::remove(&container.ns).await
-                {
-                    tracing::warn!(%error, "interfaces that a container gets from now on may stay closed");
+                if let Some(container) = container {
+                    record(world, nsid, &container_guard::remove(&container.ns).await);
                 }
                 continue;
             };
@@ -81,14 +79,11 @@ impl Guards {
                 continue;
             };
             match guard.replace(&container.ns).await {
-                Ok(()) => {}
                 Err(error) if entry.guard.limits_lookups => {
                     failed.insert(entry.port, error.to_string());
                     continue;
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "an interface that a container gets later is open until weave has seen it")
-                }
+                replaced => record(world, nsid, &replaced),
             }
             self.0.insert(nsid, Some(entry));
         }
@@ -126,5 +121,14 @@ impl Guards {
         wanted.retain(|nsid, entry| self.0.get(nsid) != Some(entry));
         wanted.extend(removed);
         wanted
+    }
+}
+
+/// Records the outcome of a change at all ports of a container.
+fn record(world: &World, nsid: i32, outcome: &Result<(), NetError>) {
+    for (&ifindex, port) in &world.ports {
+        if port.netns_id == Some(nsid) {
+            container_guard::FUNCTION.record_at(ifindex, outcome.as_ref().copied());
+        }
     }
 }

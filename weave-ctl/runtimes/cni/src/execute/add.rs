@@ -13,6 +13,7 @@ use weave_endpoints::{
 use weave_linux::bandwidth::{Limit, Limits};
 use weave_linux::expose::Masquerade;
 use weave_linux::gateway::Use;
+use weave_linux::omissions::Function;
 use weave_linux::{Netns, attach, expose, ipv6, mac_text, parse_mac, restore_guard};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::check_name;
@@ -36,6 +37,11 @@ const IPV6_PREFIX: u8 = 64;
 /// Port of name servers; `resolv.conf` cannot name another one.
 const DNS_PORT: u16 = 53;
 
+const CHOSEN_ADDRESS: Function = Function {
+    effect: "the address is not the requested one",
+    advice: "remove the annotation, or launch weave with --ip-annotation and create the pod again",
+};
+
 fn invalid(text: String) -> CniError {
     Code::Config.error(text)
 }
@@ -55,14 +61,16 @@ impl Cni {
     /// Attaches a container to the network of its configuration.
     pub(super) async fn add(&self, request: &Request, root: &Path) -> Result<AddResult, CniError> {
         let _keeps_gateways = self.adding.read().await;
-        let Some(network) = self.hold_network(request).await? else {
-            return self.attach(request, None, root).await;
-        };
+        let network = self.hold_network(request).await?;
         let mut request = request.clone();
-        request.config.adapt_to(&network);
-        let mut result = self.attach(&request, Some(&network.name), root).await?;
+        if let Some(network) = &network {
+            request.config.adapt_to(network);
+        }
+        let name = network.as_ref().map(|network| &network.name);
+        let mut result = self.attach(&request, name, root).await?;
         // The author of the configuration cannot know the address of the gateway.
         if request.config.dns.is_none()
+            && !request.only_address
             && routes::needs_gateway(request.config.ipam.as_ref())
             && let Some((server, domain)) = self.nameserver(&result)
         {
@@ -174,6 +182,14 @@ impl Cni {
             ..record.into()
         });
         let record = attaching.await?.log();
+        if request.addresses.is_empty() && request.annotated().is_some() && !settings.allows_ip_annotation {
+            CHOSEN_ADDRESS.record(
+                &record.port,
+                Err(format!(
+                    "the annotation {ANNOTATION} is ignored without --ip-annotation"
+                )),
+            );
+        }
         let interface = Interface {
             host_end: record.port.clone(),
             name: record.interface.name.clone(),
@@ -195,12 +211,6 @@ impl Cni {
             return Ok(Vec::new());
         };
         if !self.endpoints.settings().allows_ip_annotation {
-            let [namespace, name, _] = &request.pod;
-            tracing::warn!(
-                %namespace,
-                pod = %name,
-                "the annotation {ANNOTATION} is ignored without --ip-annotation"
-            );
             return Ok(Vec::new());
         }
         let chosen: Vec<IpNetwork> = complete(&annotated?)?;

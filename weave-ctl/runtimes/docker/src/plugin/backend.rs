@@ -14,6 +14,7 @@ use weave_types::network::{Holder, Network, NetworkSpec, Networks};
 
 use super::starting::Starts;
 use super::{Refusal, joining, server, successor};
+use crate::DockerContainer;
 use crate::watcher::ADDRESS_TIMEOUT;
 
 /// Source of addresses and interfaces.
@@ -83,14 +84,14 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         std::future::ready(Err(Refusal::NotRunning))
     }
 
-    /// Applies network policy to an endpoint that joins a sandbox, if its container can be found.
+    /// Applies network policy to an endpoint that joins a sandbox, and returns its container, if that can be found.
     fn admit(
         &self,
         _docker: &str,
         _request: &server::Request,
         _starts: &Starts,
-    ) -> impl Future<Output = Result<(), Refusal>> + Send {
-        std::future::ready(Ok(()))
+    ) -> impl Future<Output = Result<Option<DockerContainer>, Refusal>> + Send {
+        std::future::ready(Ok(None))
     }
 
     /// Applies network policy to the other interfaces of an endpoint's container.
@@ -209,7 +210,12 @@ impl Backend for Endpoints {
         Ok(attached.log().interface.mac.unwrap_or_default())
     }
 
-    async fn admit(&self, docker: &str, request: &server::Request, starts: &Starts) -> Result<(), Refusal> {
+    async fn admit(
+        &self,
+        docker: &str,
+        request: &server::Request,
+        starts: &Starts,
+    ) -> Result<Option<DockerContainer>, Refusal> {
         joining::admit(self, docker, request, starts).await
     }
 

@@ -9,14 +9,12 @@
 //! The daemon's own threads serve all containers. Each container costs six file descriptors: the UDP socket, the TCP
 //! socket and the redirection, each with a copy for the next daemon.
 //!
-//! An endpoint is *awaited* until its network namespace exists. The namespace is then *starting* until its server
-//! runs, and *served* until its last endpoint leaves. It keeps one server, however many endpoints it has. Once the
-//! kernel turns out not to support the redirection, no further server is started.
+//! A network namespace keeps one server until its last endpoint leaves, however many it has. Once the kernel turns out not to
+//! support the redirection, no further server is started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,20 +23,21 @@ use weave_dns_server::server::{Handle, Server, Sockets};
 use weave_dns_server::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
 use weave_endpoints::{Endpoints, Runtime};
 use weave_linux::Netns;
-use weave_linux::netns::{HOST_ROOT, NetnsId};
+use weave_linux::netns::NetnsId;
+use weave_linux::omissions::Function;
 use weave_linux::redirect::Redirect;
 use weave_names::containers::Asker;
 use weave_sockets::{Claim, DnsPart, Key};
 
-/// Interval at which the container's network namespace is looked for. The namespace appears about 0.1 s after Docker
-/// announces it, the first process another 0.1 s later.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Number of attempts to find the network namespace.
-pub(super) const MAX_POLLS: usize = 6000;
 /// Interval at which the sockets of containers that have gone are looked for.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
-/// Advice for the user whose container cannot use WeaveDNS.
-const ADVICE: &str = "Start it with 'docker run $(weave dns-args)', or 'dns:' in its Compose file";
+const UNSUPPORTED: &str = "WeaveDNS inside containers requires Linux 5.12 or later";
+
+/// Function that [`ContainerDns::serve`] provides.
+pub(crate) const RESOLVER: Function = Function {
+    effect: "the names of containers on other hosts don't resolve",
+    advice: "create the container again with 'docker run $(weave dns-args)', or with 'dns:' in its Compose file",
+};
 
 /// Containers in which WeaveDNS answers. Clones share their state.
 #[derive(Clone, Default)]
@@ -52,10 +51,8 @@ pub struct ContainerDns {
 
 #[derive(Default)]
 struct State {
-    /// Endpoints whose container has no network namespace yet.
-    awaited: BTreeSet<String>,
     containers: BTreeMap<NetnsId, Container>,
-    /// True if the kernel does not support the redirection; logged once.
+    /// True if the kernel does not support the redirection.
     unsupported: bool,
 }
 
@@ -65,6 +62,8 @@ struct Container {
     asker: watch::Sender<Asker>,
     /// Server in the container, once it has started.
     server: Option<RedirectedServer>,
+    /// Result of that start.
+    outcome: watch::Sender<Option<Result<(), String>>>,
 }
 
 /// Redirection and the server that it leads to. The redirection comes first, so that it ends before the server.
@@ -126,57 +125,44 @@ impl ContainerDns {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for the network namespace of a container that joins a network, then answers in it. `sandbox` is the path
-    /// of the namespace, which Docker creates before the first process runs.
-    pub(crate) fn join(&self, endpoint: &str, sandbox: &str) {
-        if self.dns.is_none() || !Path::new(sandbox).is_absolute() {
-            return;
+    /// Answers in a container's network namespace until its last endpoint leaves. Returns once queries are redirected.
+    pub(crate) async fn serve(&self, endpoint: &str, ns: Netns, asker: Asker) -> Result<(), String> {
+        let Some(dns) = self.dns.clone() else {
+            return Ok(());
+        };
+        if self.state().unsupported {
+            return Err(UNSUPPORTED.to_owned());
         }
-        self.state().awaited.insert(endpoint.to_owned());
-        let this = self.clone();
-        let endpoint = endpoint.to_owned();
-        let sandbox = sandbox.to_owned();
-        tokio::spawn(async move {
-            for _ in 0..MAX_POLLS {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                if !this.state().awaited.contains(&endpoint) {
-                    return;
-                }
-                // The service has a mount namespace of its own, which Docker's mounts reach only if the host shares them.
-                if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &sandbox) {
-                    let asker = if this.follows_docker {
-                        Asker::Unknown
-                    } else {
-                        Asker::container(&weave_linux::plugin_pair::port(&endpoint))
-                    };
-                    return this.serve(&endpoint, ns, asker);
-                }
-            }
-            this.state().awaited.remove(&endpoint);
-        });
+        let mut outcome = self.add(endpoint, ns, asker, dns);
+        // The sender is gone if the endpoint has left.
+        let _ = outcome.wait_for(Option::is_some).await;
+        outcome.borrow().clone().unwrap_or(Ok(()))
     }
 
-    /// Answers in a container's network namespace until its last endpoint leaves.
-    pub(crate) fn serve(&self, endpoint: &str, ns: Netns, asker: Asker) {
-        let Some(dns) = self.dns.clone() else { return };
+    /// Adds an endpoint, and starts a server unless its container has one.
+    fn add(
+        &self,
+        endpoint: &str,
+        ns: Netns,
+        asker: Asker,
+        dns: Handle,
+    ) -> watch::Receiver<Option<Result<(), String>>> {
         let mut state = self.state();
-        state.awaited.remove(endpoint);
-        if state.unsupported {
-            return;
-        }
         let id = ns.id();
         if let Some(container) = state.containers.get_mut(&id) {
             container.endpoints.insert(endpoint.to_owned());
             if asker != Asker::Unknown {
                 container.asker.send_replace(asker);
             }
-            return;
+            return container.outcome.subscribe();
         }
         let (asker, told) = watch::channel(asker);
+        let (outcome, awaited) = watch::channel(None);
         let container = Container {
             asker,
             endpoints: BTreeSet::from([endpoint.to_owned()]),
             server: None,
+            outcome,
         };
         state.containers.insert(id, container);
         drop(state);
@@ -185,6 +171,7 @@ impl ContainerDns {
             let started = start_server(&ns, &dns, told).await;
             this.server_started(id, started);
         });
+        awaited
     }
 
     /// Stores a started server, unless the container's last endpoint has left meanwhile.
@@ -198,24 +185,20 @@ impl ContainerDns {
         let error = match started {
             Ok(server) => {
                 container.server = Some(server);
+                container.outcome.send_replace(Some(Ok(())));
                 return;
             }
             Err(error) => error,
         };
+        let is_unsupported = error.raw_os_error() == Some(libc::EOPNOTSUPP);
+        let reason = if is_unsupported {
+            UNSUPPORTED.to_owned()
+        } else {
+            format!("cannot start WeaveDNS inside the container: {error}")
+        };
+        container.outcome.send_replace(Some(Err(reason)));
         state.containers.remove(&id);
-        if error.raw_os_error() != Some(libc::EOPNOTSUPP) {
-            tracing::warn!(
-                %error,
-                advice = ADVICE,
-                "a container on a weave Docker network resolves only the names of this host's containers"
-            );
-        } else if !state.unsupported {
-            state.unsupported = true;
-            tracing::warn!(
-                "containers on weave Docker networks resolve only the names of this host's containers: WeaveDNS in \
-                 containers requires Linux 5.12 or later. {ADVICE}"
-            );
-        }
+        state.unsupported |= is_unsupported;
     }
 
     /// Prepares for the end of the daemon: names that Docker's server could answer with the wrong container get no answer.
@@ -240,7 +223,6 @@ impl ContainerDns {
 
     /// As [`Self::leave`], but the endpoint stays in one namespace.
     pub(crate) async fn leave_except(&self, endpoint: &str, kept: Option<NetnsId>) {
-        self.state().awaited.remove(endpoint);
         for (_, container) in self
             .state()
             .containers
@@ -422,8 +404,12 @@ mod tests {
         ns.run(|| run("ip", "link set lo up")).await.unwrap();
         ns.run(spawn_fake_docker_dns).await.unwrap();
         let (_server, container_dns) = start_dns();
-        container_dns.serve("one", ns.clone(), Asker::container(""));
-        container_dns.serve("two", ns.clone(), Asker::container(""));
+        for endpoint in ["one", "two"] {
+            container_dns
+                .serve(endpoint, ns.clone(), Asker::container(""))
+                .await
+                .unwrap();
+        }
         let started = |container_dns: &ContainerDns| {
             container_dns
                 .state()
@@ -431,12 +417,6 @@ mod tests {
                 .get(&ns.id())
                 .map(|s| s.server.is_some())
         };
-        while started(&container_dns) == Some(false) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        if container_dns.state().unsupported {
-            return;
-        }
         let request = ns.run(|| (resolve("db"), resolve_over_tcp("db"))).await.unwrap();
         assert_eq!((code(&request.0), code(&request.1)), (3, 3));
         assert_eq!(container_dns.dns.as_ref().unwrap().counts().forwarded, 2);
@@ -461,10 +441,12 @@ mod tests {
             endpoints: BTreeSet::from(["one".to_owned()]),
             asker: watch::Sender::new(Asker::Unknown),
             server: None,
+            outcome: watch::Sender::default(),
         };
         container_dns.state().containers.insert(ns.id(), container);
         container_dns.server_started(ns.id(), Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)));
-        container_dns.serve("two", ns, Asker::container(""));
+        let served = container_dns.serve("two", ns, Asker::container("")).await;
+        assert_eq!(served.unwrap_err(), UNSUPPORTED);
         assert!(container_dns.state().unsupported && container_dns.state().containers.is_empty());
     }
 }

@@ -3,23 +3,23 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 use weave_linux::{Mac, mac_text, plugin_pair};
 use weave_types::address::{IpNetwork, ipv4, network};
 use weave_types::usable;
 
-use super::Refusal;
 use super::backend::Backend;
 use super::backlog::{Backlog, Removal};
-use super::confinement::Unconfined;
-use super::container_dns::ContainerDns;
+use super::finishing::Finisher;
 use super::ipam::Promised;
 use super::named::Changes;
 use super::options::{self, Kind, Known, Networks};
 use super::routes::MulticastRoutes;
 use super::server::Request;
 use super::starting::Starts;
+use super::{Refusal, primary};
 
 /// Network driver, as registered at Docker.
 #[derive(Clone, Debug)]
@@ -101,16 +101,15 @@ pub struct Plugin<B> {
     /// Names of all weave drivers.
     pub drivers: Vec<String>,
     /// Networks with their options.
-    pub networks: Networks,
+    pub networks: Arc<Networks>,
     /// Whether all networks have a multicast route, if Docker itself runs this plugin (a managed or "v2" plugin).
     /// Otherwise `None`: each network has its own option.
     pub v2_multicast: Option<bool>,
-    /// WeaveDNS inside the containers.
-    pub container_dns: ContainerDns,
+    /// `None` in the standby process.
+    pub(crate) finisher: Option<Arc<Finisher>>,
     pub(crate) changes: Changes,
     pub(crate) promised: Promised,
     pub(crate) multicast_routes: MulticastRoutes,
-    pub(crate) unconfined: Unconfined,
     pub(crate) starts: Starts,
 }
 
@@ -151,6 +150,7 @@ impl<B: Backend> Plugin<B> {
         subnets.iter().copied().try_for_each(usable::subnet)?;
         let mut known = Known {
             multicast,
+            outbound: options::Outbound::of_request(request),
             internal: request.option("com.docker.network.internal") == Some(&Value::Bool(true)),
             ..Known::default()
         };
@@ -206,12 +206,13 @@ impl<B: Backend> Plugin<B> {
     /// Handles `DeleteEndpoint`.
     pub(super) async fn delete_endpoint(&self, id: &str) {
         self.multicast_routes.remove(id).await;
-        self.unconfined.remove(id).await;
         if let Err(error) = self.backend.delete_endpoint(id).await {
             tracing::warn!(%error, endpoint = id, "cannot remove the interface of a Docker endpoint");
         }
         // The watcher serves an endpoint only while that has a record, so this comes last.
-        self.container_dns.leave(id).await;
+        if let Some(finisher) = &self.finisher {
+            finisher.cancel(id).await;
+        }
     }
 
     /// Handles `Join`. Docker appends a number to the prefix, and adds an interface with a default route.
@@ -224,26 +225,36 @@ impl<B: Backend> Plugin<B> {
                 .assign(&request.endpoint_id, &request.sandbox_key)
                 .await;
         let routes = has_route.then_some(routes);
-        self.container_dns
-            .join(&request.endpoint_id, &request.sandbox_key);
-        let is_internal = self
-            .networks
-            .get(&request.network_id)
-            .is_some_and(|known| known.internal);
-        if !is_internal {
-            self.unconfined
-                .add(&request.endpoint_id, &request.sandbox_key)
-                .await;
+        let container = self.backend.admit(&self.docker, request, &self.starts).await?;
+        let network = self.networks.get(&request.network_id).unwrap_or_default();
+        let prefix = primary::interface_prefix(&network, container.as_ref());
+        if let Some(finisher) = &self.finisher {
+            finisher.join(request, network, container).await;
         }
         let name = plugin_pair::guest_end(&plugin_pair::port(&request.endpoint_id));
         Ok(json!({
             "Err": "",
-            "InterfaceName": {"SrcName": name, "DstName": "", "DstPrefix": plugin_pair::GUEST_PREFIX},
+            "InterfaceName": {"SrcName": name, "DstName": "", "DstPrefix": prefix},
             "Gateway": "",
             "GatewayIPv6": "",
             "StaticRoutes": routes,
             "DisableGatewayService": false,
         }))
+    }
+
+    /// Handles `EndpointOperInfo`. Docker would ignore an error.
+    pub(super) async fn finish_endpoint(&self, id: &str) {
+        self.backend.admit_others(id).await;
+        if let Some(finisher) = &self.finisher {
+            finisher.finish(id).await;
+        }
+    }
+
+    /// Handles `Leave`.
+    pub(super) async fn leave(&self, id: &str) {
+        if let Some(finisher) = &self.finisher {
+            finisher.leave(id).await;
+        }
     }
 
     /// Returns whether a network has a multicast route. Docker is asked about an unknown one.

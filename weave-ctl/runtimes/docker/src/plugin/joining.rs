@@ -14,7 +14,7 @@ use super::server::Request;
 use super::starting::{Start, Starts};
 use super::{Refusal, database};
 use crate::known::Known;
-use crate::{availability, lookup};
+use crate::{DockerContainer, availability, lookup};
 
 /// Whether any container that Docker may be starting is a sandbox.
 enum Sandboxes {
@@ -24,6 +24,7 @@ enum Sandboxes {
 }
 
 /// Labels the port of an endpoint that joins a container of the engine at `docker`, if any rule or limit may apply to it.
+/// Returns the container, if it can be found.
 ///
 /// # Errors
 /// If that fails, and the container has or may have the label `weave.egress`, or has a bandwidth limit.
@@ -32,15 +33,17 @@ pub(super) async fn admit(
     docker: &str,
     request: &Request,
     starts: &Starts,
-) -> Result<(), Refusal> {
+) -> Result<Option<DockerContainer>, Refusal> {
     if docker.is_empty() {
-        return Ok(());
+        return Ok(None);
     }
     let owned = endpoints.clone();
     let known = spawn_blocking(move || Known::restore(owned)).await;
     let known = known.map_err(|_| Refusal::NotRunning)?;
     let has_rules = endpoints.control().host.policy().may_have_rules();
-    let applied = match database::container(&known, docker, &request.sandbox_key).await {
+    let found = database::container(&known, docker, &request.sandbox_key).await;
+    let described = found.as_ref().ok().cloned();
+    let applied = match found {
         Ok(container) => {
             let start = Start {
                 container,
@@ -51,18 +54,19 @@ pub(super) async fn admit(
                 netns_path: request.sandbox_key.clone(),
             };
             if start.is_sandbox() {
-                return confine(start, starts).await.map_err(unconfined);
+                confine(start, starts).await.map_err(unconfined)?;
+                return Ok(described);
             }
             let has_rate = start.container.has_rate();
             if !has_rate && !has_rules {
-                return Ok(());
+                return Ok(described);
             }
             let labelled = label(&start).await;
             if has_rate && let Err(error) = &labelled {
                 return Err(Refusal::Unlimited(format!("{error:#}")));
             }
             if !has_rules {
-                return Ok(());
+                return Ok(described);
             }
             // A missing label is no reason to leave the other interfaces open.
             starts.add(start).await.and(labelled)
@@ -81,7 +85,7 @@ pub(super) async fn admit(
             "network policy may miss or drop the first packets of a container"
         );
     }
-    Ok(())
+    Ok(described)
 }
 
 fn unconfined(error: anyhow::Error) -> Refusal {

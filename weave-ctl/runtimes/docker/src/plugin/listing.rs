@@ -129,6 +129,7 @@ impl Listed {
             ),
             internal: self.internal,
             multicast: multicast.unwrap_or_default(),
+            outbound: options::Outbound::read(|name| self.options.as_ref()?.get(name).map(String::as_str)),
             ..Known::default()
         };
         for config in self.configs() {

@@ -1,23 +1,25 @@
 //! Docker network plugins (control.md 4.9, 4.10): libnetwork's remote driver protocol, JSON over HTTP on Unix sockets.
 //!
 //! `server` decodes requests and encodes responses; `driver` implements the network driver, `ipam` the IPAM
-//! driver. `container_dns` answers the DNS queries of containers.
+//! driver. `finishing` completes the network of a container, and `container_dns` answers its DNS queries.
 //! `named` ties Docker's networks to named networks, with the help of Docker's `listing`.
 //! [`network`] manages the Docker network `weave`. [`options`] and [`record`] are state files. `standby` answers
 //! Docker while the daemon does not, and leaves it a `backlog`.
 
 pub(crate) mod backend;
 pub(crate) mod backlog;
-pub(crate) mod confinement;
 pub(crate) mod container_dns;
 mod database;
 pub(crate) mod driver;
+pub(crate) mod finishing;
+pub(crate) mod gateway_bridge;
 pub(crate) mod ipam;
 mod joining;
 mod listing;
 mod named;
 pub mod network;
 pub mod options;
+mod primary;
 pub mod record;
 mod routes;
 pub(crate) mod server;

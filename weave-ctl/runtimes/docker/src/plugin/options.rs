@@ -21,6 +21,10 @@ use super::server::Request;
 pub const FILE_NAME: &str = "weave-networks.json";
 /// Option that gives a network a multicast route.
 pub(crate) const MULTICAST: &str = "works.weave.multicast";
+/// Option of Docker's bridges with their MTU.
+const MTU: &str = "com.docker.network.driver.mtu";
+/// Option that asks for IPv6 on outbound traffic and published ports.
+pub const OUTBOUND_IPV6: &str = "works.weave.outbound-ipv6";
 /// Key under which Docker passes the options of `docker network create`.
 const GENERIC: &str = "com.docker.network.generic";
 /// IPAM option with the name of a named network.
@@ -55,6 +59,8 @@ pub(super) struct Known {
     pub(super) internal: bool,
     /// Option [`MULTICAST`].
     pub(super) multicast: Option<bool>,
+    #[serde(default)]
+    pub(super) outbound: Outbound,
     /// IPv4 subnets, as Docker shows them.
     pub(super) subnets: Vec<Cidr>,
     pub(super) gateway: Option<Address>,
@@ -67,7 +73,39 @@ pub(super) struct Known {
     pub(super) created: Option<Instant>,
 }
 
+/// Options of a network for its traffic through `docker_gwbridge`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Outbound {
+    /// Option [`MTU`], in bytes.
+    pub(super) mtu: Option<u32>,
+    /// Option [`OUTBOUND_IPV6`].
+    ipv6: bool,
+}
+
+impl Outbound {
+    /// Reads the options with a function that returns one by its name.
+    pub(super) fn read<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
+        Self {
+            // To Docker, 0 means the default.
+            mtu: option(MTU)
+                .and_then(|text| text.parse().ok())
+                .filter(|mtu| *mtu != 0),
+            ipv6: option(OUTBOUND_IPV6).and_then(boolean) == Some(true),
+        }
+    }
+
+    /// Reads the options of a `CreateNetwork` request.
+    pub(super) fn of_request(request: &Request) -> Self {
+        Self::read(|name| request.option(GENERIC)?.get(name)?.as_str())
+    }
+}
+
 impl Known {
+    /// Returns whether the network needs IPv6 on `docker_gwbridge`.
+    pub(super) fn needs_outbound_ipv6(&self) -> bool {
+        self.outbound.ipv6 && !self.internal
+    }
+
     /// Adds a subnet, if it is one of IPv4. `auxiliary` has addresses by name.
     pub(super) fn add_subnet(&mut self, subnet: &str, gateway: &str, auxiliary: &Value) {
         let Ok(subnet) = subnet.parse() else { return };
@@ -273,6 +311,7 @@ pub(crate) fn multicast_of_options<'a>(
     for (name, value) in options {
         match name {
             MULTICAST => multicast = Some(boolean(&value).ok_or(InvalidOption { value })?),
+            MTU | OUTBOUND_IPV6 => {}
             _ => tracing::warn!(option = name, "ignoring an unknown option of a Docker network"),
         }
     }

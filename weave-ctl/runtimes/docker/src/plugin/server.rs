@@ -216,23 +216,12 @@ async fn call<B: Backend>(
             "DeleteEndpoint" => plugin.delete_endpoint(&request()?.endpoint_id).map(done).await,
             "EndpointOperInfo" => {
                 if let Ok(request) = request() {
-                    backend.admit_others(&request.endpoint_id).await;
+                    plugin.finish_endpoint(&request.endpoint_id).await;
                 }
                 json!({"Err": "", "Value": {}})
             }
-            "Join" => {
-                let request = request()?;
-                let admitted = backend.admit(&plugin.docker, &request, &plugin.starts);
-                let (joined, admitted) = tokio::join!(plugin.join(&request), admitted);
-                admitted.and(joined)?
-            }
-            "Leave" => {
-                plugin
-                    .container_dns
-                    .leave(&request()?.endpoint_id)
-                    .map(done)
-                    .await
-            }
+            "Join" => plugin.join(&request()?).await?,
+            "Leave" => plugin.leave(&request()?.endpoint_id).map(done).await,
             _ => return Ok(None),
         },
         ("/IpamDriver", call) if driver.ipam => match call {

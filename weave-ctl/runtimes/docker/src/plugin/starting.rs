@@ -1,6 +1,6 @@
-//! Applies a container's rules to the interfaces that Docker adds after `Join`, such as `eth0` (control.md 6.9).
+//! Applies a container's rules to the interfaces that Docker adds after `Join` (control.md 6.9).
 //!
-//! Docker doesn't call the plugin again once it has made `eth0`, so everything is arranged at `Join`:
+//! No later call can refuse the start, so everything is arranged at `Join`:
 //!
 //! - Since Docker 28, the network namespace exists by then. It gets a [`Guard`], which closes interfaces until they have filters.
 //! - Older engines make all interfaces on the host. Then they open a file on which to mount the namespace, and move the
@@ -24,8 +24,8 @@ use weave_linux::netns::HOST_ROOT;
 use weave_linux::{NetError, Netns, namespaces, plugin_pair};
 use weave_policy::sandbox::LABEL;
 
-use super::container_dns::POLL_INTERVAL;
 use super::database;
+use super::finishing::POLL_INTERVAL;
 use crate::DockerContainer;
 use crate::known::Known;
 

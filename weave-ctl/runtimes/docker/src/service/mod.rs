@@ -21,6 +21,7 @@ use weave_types::paths::Paths;
 use crate::DockerError;
 use crate::options::{PluginOptions, ProxyOptions, driver_name};
 use crate::plugin::container_dns::ContainerDns;
+use crate::plugin::finishing::Finisher;
 use crate::watcher::Watcher;
 
 /// Time limit for the first reply of Docker.
@@ -157,11 +158,11 @@ impl Prepared {
         let legacy = plugin.filter(|plugin| plugin.v2_multicast.is_none());
         let follows_docker = !settings.api.is_empty();
         let container_dns = ContainerDns::new(legacy.and(dns), follows_docker);
+        let finisher = Arc::new(Finisher::new(endpoints.clone(), settings, container_dns.clone()));
         let watcher = follows_docker.then(|| {
             let driver = driver_name(legacy.and_then(|plugin| plugin.mesh_socket.as_deref()));
             let endpoints = endpoints.clone();
-            let dns = container_dns.clone();
-            Arc::new(Watcher::new(endpoints, settings, dns, driver))
+            Arc::new(Watcher::new(endpoints, settings, Arc::clone(&finisher), driver))
         });
         let mut proxy = None;
         if let Some(prepared) = self.proxy
@@ -174,7 +175,7 @@ impl Prepared {
         let cleanup = container_dns.clone().release_abandoned(endpoints.clone());
         tokio::spawn(until(stopped(&stop), cleanup));
         let mut running = Running {
-            container_dns: container_dns.clone(),
+            container_dns,
             has_standby: settings.standby,
             watcher: None,
             proxy,
@@ -188,7 +189,7 @@ impl Prepared {
             let report = plugin::report(options, endpoints.settings());
             self.status.plugin.send_replace(Some(report));
             let stop = &running.stop;
-            let started = plugin::start(settings, options, self.sockets, endpoints, container_dns, stop);
+            let started = plugin::start(settings, options, self.sockets, endpoints, finisher, stop);
             running.plugin = Some(started.await?);
         }
         if let Some(watcher) = watcher

@@ -19,9 +19,8 @@ use weave_types::unix_socket::{self, Access};
 use super::{DOCKER_TIMEOUT, Settings, check_docker, inherited, stopped, until};
 use crate::options::{PluginOptions, driver_name};
 use crate::plugin::backlog::{Backlog, Restarter};
-use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::driver::{Driver, Plugin, Scope};
-use crate::plugin::options::{FILE_NAME, Networks};
+use crate::plugin::finishing::Finisher;
 use crate::plugin::record::PluginRecord;
 use crate::plugin::starting::Starts;
 use crate::plugin::{network, server};
@@ -131,7 +130,7 @@ pub(super) async fn start(
     options: &PluginOptions,
     sockets: Vec<Socket>,
     endpoints: Endpoints,
-    container_dns: ContainerDns,
+    finisher: Arc<Finisher>,
     stop: &watch::Sender<bool>,
 ) -> anyhow::Result<Running> {
     let paths = settings.paths.clone();
@@ -141,14 +140,13 @@ pub(super) async fn start(
         backlog: Backlog::new(&paths.data_dir),
         docker: settings.api.clone(),
         drivers: vec![driver_name(options.socket.as_deref()), mesh.clone()],
-        networks: Networks::load(paths.data_dir.join(FILE_NAME)),
+        networks: Arc::clone(&finisher.networks),
         changes: Default::default(),
         promised: Default::default(),
         multicast_routes: Default::default(),
-        unconfined: Default::default(),
         starts: Default::default(),
         v2_multicast: options.v2_multicast,
-        container_dns,
+        finisher: Some(finisher),
     });
     plugin.catch_up().await;
     let mut tasks = JoinSet::new();

@@ -14,7 +14,6 @@ use crate::inspect::DockerContainer;
 use crate::lookup::{self, Selection};
 use crate::options::{MESH_SOCKET, SOCKET};
 use crate::plugin::backlog::{Backlog, REFUSED, REMOVALS};
-use crate::plugin::container_dns::ContainerDns;
 pub use crate::plugin::container_dns::end_redirect;
 use crate::plugin::driver::{Driver, Plugin};
 use crate::plugin::options::{FILE_NAME, Networks};
@@ -138,14 +137,13 @@ pub async fn serve(
             backlog: Backlog::new(&data_dir),
             docker: String::new(),
             drivers: Vec::new(),
-            networks: Networks::load(data_dir.join(FILE_NAME)),
+            networks: Arc::new(Networks::load(data_dir.join(FILE_NAME))),
             changes: Default::default(),
             promised: Default::default(),
             multicast_routes: Default::default(),
-            unconfined: Default::default(),
             starts: Default::default(),
             v2_multicast: None,
-            container_dns: ContainerDns::default(),
+            finisher: None,
         })
     };
     let router = server::router(plugin, Driver::at(path, has_ipam));

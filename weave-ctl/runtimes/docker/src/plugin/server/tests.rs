@@ -14,7 +14,6 @@ use weave_types::network::{Network, NetworkSpec};
 
 use super::*;
 use crate::plugin::backlog::Backlog;
-use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::driver::Scope;
 use crate::plugin::options::{Kind, Known, Networks};
 
@@ -77,14 +76,13 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
         backlog: Backlog::new("/nonexistent".as_ref()),
         docker: String::new(),
         drivers: vec!["weave".to_owned(), "weavemesh".to_owned()],
-        networks: Networks::default(),
+        networks: Arc::new(Networks::default()),
         changes: Default::default(),
         promised: Default::default(),
         multicast_routes: Default::default(),
-        unconfined: Default::default(),
         starts: Default::default(),
         v2_multicast: None,
-        container_dns: ContainerDns::default(),
+        finisher: None,
     });
     move || plugin.clone()
 }

@@ -1,0 +1,136 @@
+//! The nftables table `inet weave-address` inside a container. It has no owner, so it needs no daemon. For each family:
+//!
+//! ```text
+//! prerouting   iif EXIT ip daddr GIVEN dnat to OWN
+//! postrouting  oif EXIT snat to GIVEN
+//! untranslated oif EXIT ip saddr OWN drop
+//! ```
+
+use std::net::IpAddr;
+
+use super::Translation;
+use crate::firewall::nft;
+use crate::nfnetlink::kernel::{self, EQUAL, NETWORK_HEADER};
+use crate::nfnetlink::{
+    self, compare, discard, expression, load, message, meta, nested, number, numbers, set, text,
+};
+use crate::{NetError, Netns};
+
+const TABLE: &str = "weave-address";
+
+/// Base chain, with the `NFT_META_*` key of the interface that its packets use.
+struct Chain {
+    name: &'static str,
+    kind: &'static str,
+    hook: u32,
+    priority: i32,
+    interface: u32,
+}
+
+/// Follows the container's own rules (-100), which may forward a published port.
+const INBOUND: Chain = Chain {
+    name: "prerouting",
+    kind: "nat",
+    hook: 0,
+    priority: -90,
+    interface: 4,
+};
+/// Precedes the container's own rules (100), which would masquerade with the weave address.
+const OUTBOUND: Chain = Chain {
+    name: "postrouting",
+    kind: "nat",
+    hook: 4,
+    priority: 90,
+    interface: 5,
+};
+/// NAT skips the late packets of closed connections. The host would take them for forged ones.
+const UNTRANSLATED: Chain = Chain {
+    name: "untranslated",
+    kind: "filter",
+    priority: 110,
+    ..OUTBOUND
+};
+
+/// Returns whether a container is known to have the table of the translation.
+pub async fn exists(ns: &Netns) -> bool {
+    nft::has_table(ns, "inet", TABLE).await
+}
+
+/// Creates the table or replaces its rules, in one transaction. `exit` is an interface index.
+pub(super) async fn write(ns: &Netns, exit: u32, translation: &Translation) -> Result<(), NetError> {
+    let table = [text(1, TABLE)];
+    let mut all = vec![
+        command(kernel::NEW_TABLE, libc::NLM_F_CREATE, &table),
+        command(kernel::DELETE_RULE, 0, &table),
+    ];
+    all.extend([INBOUND, OUTBOUND, UNTRANSLATED].iter().map(Chain::creation));
+    for (given, own) in translation.pairs() {
+        all.extend(rules(exit, given.ip(), own));
+    }
+    // This changes nothing, but is acknowledged after the errors of all other messages.
+    all.push(command(kernel::NEW_TABLE, libc::NLM_F_ACK, &table));
+    nfnetlink::send(ns, "write the nftables table weave-address of a container", all).await
+}
+
+fn rules(exit: u32, given: IpAddr, own: IpAddr) -> [Vec<u8>; 3] {
+    // Offset of the source address, and its length. The destination follows it.
+    let (family, source, length) = if own.is_ipv4() {
+        (kernel::IPV4, 12, 4)
+    } else {
+        (kernel::IPV6, 8, 16)
+    };
+    let has = |offset, address| {
+        [
+            load(NETWORK_HEADER, offset, length),
+            compare(EQUAL, &octets(address)),
+        ]
+        .concat()
+    };
+    let nat = |kind, address| {
+        let attributes = numbers(&[(1, kind), (2, family.into()), (3, 1)]);
+        [set(1, &octets(address)), expression("nat", &attributes)].concat()
+    };
+    [
+        INBOUND.rule(
+            exit,
+            family,
+            &[has(source + length, given), nat(kernel::DESTINATION_NAT, own)],
+        ),
+        OUTBOUND.rule(exit, family, &[nat(kernel::SOURCE_NAT, given)]),
+        UNTRANSLATED.rule(exit, family, &[has(source, own), discard()]),
+    ]
+}
+
+impl Chain {
+    fn creation(&self) -> Vec<u8> {
+        let hook = nested(
+            4,
+            &[number(1, self.hook), number(2, self.priority.cast_unsigned())],
+        );
+        let attributes = [text(1, TABLE), text(3, self.name), hook, text(7, self.kind)];
+        command(kernel::NEW_CHAIN, libc::NLM_F_CREATE, &attributes)
+    }
+
+    fn rule(&self, exit: u32, family: u8, rest: &[Vec<u8>]) -> Vec<u8> {
+        let expressions = [
+            meta(self.interface),
+            compare(EQUAL, &exit.to_ne_bytes()),
+            meta(kernel::META_FAMILY),
+            compare(EQUAL, &[family]),
+            rest.concat(),
+        ];
+        let attributes = [text(1, TABLE), text(2, self.name), nested(4, &expressions)];
+        command(kernel::NEW_RULE, libc::NLM_F_CREATE, &attributes)
+    }
+}
+
+fn command(kind: u16, flags: i32, attributes: &[Vec<u8>]) -> Vec<u8> {
+    message(kind, flags as u16, kernel::INET, 0, attributes)
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
+    }
+}

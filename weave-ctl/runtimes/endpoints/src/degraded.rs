@@ -1,0 +1,70 @@
+//! Names the containers that [lack a function](weave_linux::omissions), for the report.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weave_api_types::Notice;
+use weave_linux::link::Link;
+use weave_linux::omissions::{self, Function};
+
+use crate::Endpoints;
+
+pub(crate) const NAMES: Function = Function {
+    effect: "a name is missing from WeaveDNS",
+    advice: "correct the name or alias, and create the container again",
+};
+pub(crate) const NAMESERVER: Function = Function {
+    effect: "WeaveDNS is missing from /etc/resolv.conf",
+    advice: "create the container again with 'docker run $(weave dns-args)'",
+};
+pub(crate) const FORMER_ADDRESS: Function = Function {
+    effect: "an address from before the restart is missing",
+    advice: "add another one with 'weave attach ADDRESS CONTAINER'",
+};
+
+/// Returns the outcome of a step with these failures.
+pub(crate) fn outcome(failures: &[String]) -> Result<(), String> {
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(failures.join("; "))
+    }
+}
+
+impl Endpoints {
+    /// Returns one notice for all containers that lack the same function for the same reason.
+    pub async fn degraded(&self) -> Vec<Notice> {
+        let omitted = omissions::all();
+        if omitted.is_empty() {
+            return Vec::new();
+        }
+        let links = self.0.nl.links().await.unwrap_or_default();
+        let mut groups = BTreeMap::<_, BTreeSet<String>>::new();
+        for (&(function, index), reason) in &omitted {
+            if let Some(port) = links.iter().find(|link| link.index == index) {
+                let name = self.name_behind(port, &links);
+                groups.entry((function, reason)).or_default().insert(name);
+            }
+        }
+        let notices = groups
+            .into_iter()
+            .map(|((function, reason), names)| Notice::Degraded {
+                containers: names.into_iter().collect(),
+                effect: function.effect.to_owned(),
+                reason: reason.clone(),
+                advice: function.advice.to_owned(),
+            });
+        notices.collect()
+    }
+
+    /// Returns the name of the container behind a port of any kind, or else that of the port.
+    fn name_behind(&self, port: &Link, links: &[Link]) -> String {
+        let is_sibling = |link: &&Link| link.peer_nsid.is_some() && link.peer_nsid == port.peer_nsid;
+        let ports = Vec::from_iter(links.iter().filter(is_sibling).map(|link| &link.name));
+        let mut records = self
+            .0
+            .select(|record| ports.contains(&&record.port) && !record.container.name.is_empty());
+        records
+            .pop()
+            .map_or_else(|| port.name.clone(), |record| record.container.name)
+    }
+}
