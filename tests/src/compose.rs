@@ -2,7 +2,7 @@
 
 use std::{fs, thread};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 
 use crate::engine::{Engine, directory};
 use crate::lab::Host;
@@ -35,9 +35,8 @@ pub fn start_engines(hosts: &[Host]) -> Result<Vec<Engine<'_>>> {
     Ok(engines)
 }
 
-/// Runs `init` on the first host and `join` on the others, and waits until all are connected.
-pub fn create_cluster(engines: &[Engine<'_>]) -> Result<()> {
-    let (admin, members) = engines.split_first().context("a cluster needs a host")?;
+/// Runs `init` on a host without containers and `join` on the others, and waits until all are connected.
+pub fn create_cluster(admin: &Host, members: &[Engine<'_>]) -> Result<()> {
     admin.weave(&["init", "--no-restart"])?.ok()?;
     for member in members {
         let line = admin.weave(&["invite"])?.ok()?;
@@ -50,7 +49,7 @@ pub fn create_cluster(engines: &[Engine<'_>]) -> Result<()> {
             "{output}"
         );
     }
-    for engine in engines {
+    for engine in members {
         engine.host().wait_connections(members.len(), "established")?;
     }
     Ok(())

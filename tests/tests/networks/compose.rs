@@ -49,10 +49,10 @@ fn wait_output(engine: &Engine<'_>, script: &str, parts: &[&str]) -> Result<()> 
 #[test]
 #[ignore = "needs root, Compose 2"]
 fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
-    Plan::mesh(2).test("setup", |lab| {
-        let engines = start_engines(lab.hosts())?;
+    Plan::mesh(3).test("setup", |lab| {
+        let engines = start_engines(&lab.hosts()[..2])?;
         let (one, two) = (&engines[0], &engines[1]);
-        create_cluster(&engines)?;
+        create_cluster(lab.host(3)?, &engines)?;
         for engine in &engines {
             write_file(engine, "shop", "compose.yaml", FILE)?;
         }

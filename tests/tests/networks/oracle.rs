@@ -1,8 +1,9 @@
-//! Docker as the specification: random Compose projects run on one engine with bridges, and spread over a cluster.
+//! Docker as the specification: random Compose projects run on one engine with bridges, and spread over the members of a cluster.
 //! Each container must resolve and reach the same in both.
 
 mod dns;
 mod matrix;
+mod own_address;
 mod scenario;
 
 use std::collections::BTreeSet;
@@ -17,7 +18,7 @@ use weave_tests::lab::{Host, Plan, Underlay, netns};
 use weave_tests::process::{Fatal, wait_for};
 
 use matrix::{Deployment, OUTSIDE_PORT};
-use scenario::{HOSTS, PREFIX, Scenario};
+use scenario::{HOSTS, PREFIX, Project, Scenario};
 
 /// Selects other seeds: numbers and ranges, such as `7,20-29`.
 const SEEDS_VARIABLE: &str = "WEAVE_COMPOSE_SEEDS";
@@ -58,11 +59,18 @@ fn serve_outside(outside: &Host, engines: &[Engine<'_>]) -> Result<()> {
     Ok(())
 }
 
+fn copy(engine: &Engine<'_>, project: &Project) -> Result<()> {
+    for (name, text) in project.files() {
+        write_file(engine, &project.name, name, &text)?;
+    }
+    Ok(())
+}
+
 fn start_on_bridges(engine: &Engine<'_>, scenario: &Scenario) -> Result<()> {
     engine.docker(&["network", "create", &scenario.external])?.ok()?;
     for project in &scenario.projects {
-        write_file(engine, &project.name, "compose.yaml", &project.to_string())?;
-        in_project(engine, &project.name, "docker compose up -d")?;
+        copy(engine, project)?;
+        in_project(engine, &project.name, &project.command_on_bridges())?;
     }
     Ok(())
 }
@@ -74,8 +82,7 @@ fn start_on_weave(engine: &Engine<'_>, host: usize, scenario: &Scenario) -> Resu
     ))?;
     for project in &scenario.projects {
         if let Some(command) = project.command_on(host) {
-            write_file(engine, &project.name, "compose.yaml", &project.to_string())?;
-            in_project(engine, &project.name, "weave-ctl compose setup")?;
+            copy(engine, project)?;
             in_project(engine, &project.name, &command)?;
         }
     }
@@ -133,11 +140,11 @@ fn wait_agreement(bridges: &Deployment, weave: &Deployment, scenario: &Scenario)
 }
 
 /// Compares the running scenarios, and again after each kind of restart.
-fn check(engines: &mut [Engine<'_>], batch: &[Scenario], outside: &Host) -> Result<()> {
+fn check(engines: &mut [Engine<'_>], batch: &[Scenario], admin: &Host, outside: &Host) -> Result<()> {
     let (cluster, reference) = engines.split_at_mut(HOSTS);
-    let bridges = Deployment::find(reference, batch, outside.ipv4()?)?;
+    let bridges = Deployment::find(reference, batch, outside)?;
     let compare = |cluster: &[Engine<'_>], stage: &'static str| -> Result<()> {
-        let weave = Deployment::find(cluster, batch, outside.ipv4()?).context(stage)?;
+        let weave = Deployment::find(cluster, batch, outside).context(stage)?;
         for scenario in batch {
             wait_agreement(&bridges, &weave, scenario)
                 .with_context(|| format!("{SEEDS_VARIABLE}={} fails {stage}:\n{scenario}", scenario.seed))?;
@@ -146,6 +153,16 @@ fn check(engines: &mut [Engine<'_>], batch: &[Scenario], outside: &Host) -> Resu
     };
     compare(cluster, "after the start")?;
 
+    in_parallel(cluster.iter().enumerate(), |(host, engine)| {
+        for project in batch.iter().flat_map(|scenario| &scenario.projects) {
+            if let Some(commands) = project.later_commands_on(host) {
+                in_project(engine, &project.name, &commands)?;
+            }
+        }
+        Ok(())
+    })?;
+    compare(cluster, "after Compose's run and restart")?;
+
     in_parallel(cluster.iter_mut(), |engine| {
         engine.stop_dockerd()?;
         engine.start_dockerd()
@@ -153,9 +170,11 @@ fn check(engines: &mut [Engine<'_>], batch: &[Scenario], outside: &Host) -> Resu
     compare(cluster, "after a restart of Docker")?;
 
     // All are down at once, so none can learn from another what it has failed to save.
+    admin.kill_daemon()?;
     for engine in cluster.iter() {
         engine.host().kill_daemon()?;
     }
+    admin.weave(&["launch", "--resume"])?.ok()?;
     in_parallel(cluster.iter(), |engine| {
         engine.weave(&["launch", "--resume"])?.ok()
     })?;
@@ -166,18 +185,18 @@ fn check(engines: &mut [Engine<'_>], batch: &[Scenario], outside: &Host) -> Resu
 #[ignore = "needs root, Compose 2"]
 fn compose_projects_behave_as_on_one_engine() {
     // The lab's firewall would accept traffic between the bridges, whatever Docker's own rules say.
-    let plan = Plan::mesh(HOSTS as u8 + 2).without_firewall();
+    let plan = Plan::mesh(HOSTS as u8 + 3).without_firewall();
     plan.underlay(Underlay::Ipv4).test("oracle", |lab| {
         let seeds = seeds().with_context(|| format!("{SEEDS_VARIABLE} must look like 7,20-29"))?;
         let scenarios = Vec::from_iter(seeds.into_iter().map(Scenario::generate));
-        let (outside, hosts) = lab.hosts().split_last().context("no host")?;
+        let (hosts, [admin, outside]) = lab.hosts().split_last_chunk().context("no host")?;
         let mut engines = start_engines(hosts)?;
         serve_outside(outside, &engines)?;
-        create_cluster(&engines[..HOSTS])?;
+        create_cluster(admin, &engines[..HOSTS])?;
         for batch in scenarios.chunks(BATCH) {
             in_parallel(&engines, remove_projects)?;
             start(&engines, batch)?;
-            check(&mut engines, batch, outside)?;
+            check(&mut engines, batch, admin, outside)?;
         }
         Ok(())
     });

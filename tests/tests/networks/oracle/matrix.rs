@@ -10,10 +10,11 @@ use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use weave_tests::compose::in_parallel;
 use weave_tests::engine::Engine;
-use weave_tests::lab::netns;
+use weave_tests::lab::{Host, netns};
 use weave_tests::process::{LIMIT, wait_for};
 
 use super::dns;
+use super::own_address::OwnAddress;
 use super::scenario::Scenario;
 
 /// Port of the server outside the cluster.
@@ -39,6 +40,7 @@ struct Container {
     networks: BTreeMap<Ipv4Addr, String>,
     /// Also those that Docker does not list, such as that of the interface towards the outside.
     addresses: Vec<Ipv4Addr>,
+    own: OwnAddress,
 }
 
 impl Container {
@@ -61,7 +63,13 @@ impl Container {
             networks.insert(address.parse()?, network.clone());
         }
         let listed = netns::ip(&["-n", &netns, "-4", "-brief", "address", "show", "scope", "global"])?;
-        let addresses = listed.split([' ', '/']).filter_map(|word| word.parse().ok());
+        // An address that no interface shows still has a local route.
+        let routes = netns::ip(&[
+            "-n", &netns, "-4", "route", "show", "table", "local", "type", "local",
+        ])?;
+        let addresses =
+            BTreeSet::<Ipv4Addr>::from_iter(routes.split(' ').filter_map(|word| word.parse().ok()));
+        let addresses = addresses.into_iter().filter(|address| !address.is_loopback());
         Ok(Self {
             name: format!("{prefix}{}", replicas.count() + 1),
             project: project.to_owned(),
@@ -69,6 +77,7 @@ impl Container {
             port: FIRST_PORT + u16::try_from(earlier.len())?,
             networks,
             addresses: addresses.collect(),
+            own: OwnAddress::read(engine, details, &listed)?,
         })
     }
 
@@ -110,11 +119,12 @@ impl Container {
 pub struct Deployment {
     containers: Vec<Container>,
     outside: Ipv4Addr,
+    outside_netns: String,
 }
 
 impl Deployment {
     /// Waits until all containers of the scenarios run.
-    pub fn find(engines: &[Engine<'_>], scenarios: &[Scenario], outside: Ipv4Addr) -> Result<Self> {
+    pub fn find(engines: &[Engine<'_>], scenarios: &[Scenario], outside: &Host) -> Result<Self> {
         let count: usize = scenarios.iter().map(Scenario::container_count).sum();
         wait_for(&format!("{count} containers to run"), LIMIT, || {
             let mut containers = Vec::new();
@@ -128,7 +138,11 @@ impl Deployment {
             }
             let names = Vec::from_iter(containers.iter().map(|container| container.name.clone()));
             ensure!(names.len() == count, "these run: {names:?}");
-            Ok(Some(Self { containers, outside }))
+            Ok(Some(Self {
+                containers,
+                outside: outside.ipv4()?,
+                outside_netns: outside.netns().to_owned(),
+            }))
         })
     }
 
@@ -141,8 +155,7 @@ impl Deployment {
                 .iter()
                 .any(|project| project.name == member.project)
         });
-        let mut names = Vec::from_iter(scenario.names());
-        names.push(dns::OUTSIDE_NAME.to_owned());
+        let names = Vec::from_iter(scenario.names());
         // The kernel completes the handshakes, so nothing needs to accept them.
         let _listeners = in_parallel(&members, |member| {
             netns::inside(&member.netns, || Ok(TcpListener::bind(("0.0.0.0", member.port))?))
@@ -179,6 +192,26 @@ impl Deployment {
         let has_exit = exit.peer_addr().is_ok();
         if has_exit {
             facts.push(asker.observes("reaches the outside"));
+        }
+        for (way, address) in asker.own.find(has_exit.then_some(self.outside))? {
+            let kind = if asker.networks.contains_key(&address) {
+                "its own"
+            } else {
+                "another"
+            };
+            facts.push(asker.observes(&format!("finds {kind} address by {way}")));
+        }
+        if let Some(client) = asker.own.visit(&self.outside_netns, window)? {
+            facts.push(asker.observes(&format!("sees {client} at its published port")));
+        }
+        for address in asker.networks.keys() {
+            match address.octets() {
+                [172, 16, _, ..128] => facts.push(asker.observes(&format!("has {address}"))),
+                [172, 16, subnet, _] => {
+                    facts.push(asker.observes(&format!("is in the ip_range of subnet {subnet}")))
+                }
+                _ => {}
+            }
         }
         let responses = dns::responses(&resolver)?;
         // Also keeps two broken measurements from agreeing.

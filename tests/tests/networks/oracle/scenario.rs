@@ -5,14 +5,20 @@ use std::fmt;
 
 use weave_tests::random::Random;
 
+use super::dns::OUTSIDE_NAME;
+
 /// Number of hosts over which the projects are spread.
 pub const HOSTS: usize = 3;
 /// Start of the names of all projects and networks.
 pub const PREFIX: &str = "seed";
 const PROJECTS: [&str; 2] = ["shop", "wiki"];
-const SERVICES: [&str; 3] = ["db", "web", "api"];
-/// The second is also the name of a service.
-const ALIASES: [&str; 2] = ["store", "db"];
+const SERVICES: [&str; 3] = ["db", "web", "api.v1"];
+/// The second is also the name of a service, and the third that of a server outside the cluster.
+const ALIASES: [&str; 3] = ["store", "db", OUTSIDE_NAME];
+/// Port of the containers that publish one.
+pub const PUBLISHED_PORT: u16 = 9000;
+/// Key of the network that may have a static subnet.
+const FIXED: &str = "front";
 const LINK_ALIAS: &str = "upstream";
 /// Key of the external network, which the projects of a seed share.
 const SHARED: &str = "shared";
@@ -26,11 +32,15 @@ pub struct Scenario {
     pub projects: Vec<Project>,
 }
 
-/// Compose project. It is displayed as its Compose file.
+/// Compose project.
 pub struct Project {
     pub name: String,
     external: String,
     internal: BTreeSet<&'static str>,
+    /// First three bytes of the subnet of [`FIXED`].
+    subnet: Option<String>,
+    /// Whether the networks are defined in an override file.
+    has_override: bool,
     services: Vec<Service>,
 }
 
@@ -40,6 +50,10 @@ struct Service {
     networks: BTreeMap<&'static str, Option<&'static str>>,
     /// Service that this one knows as [`LINK_ALIAS`].
     link: Option<&'static str>,
+    depends_on: Option<&'static str>,
+    /// Static address on [`FIXED`].
+    address: Option<String>,
+    publishes: bool,
     /// Index of the host of each replica.
     hosts: Vec<usize>,
 }
@@ -59,11 +73,16 @@ impl Scenario {
         // Docker's resolver prefers networks by name. One of these sorts before the projects' own, and one after.
         let external = format!("{PREFIX}{seed}-{}", pick(&mut random, &["edge", "zone"]));
         let mut projects = Vec::new();
-        for name in PROJECTS {
+        for (index, name) in (0..).zip(PROJECTS) {
+            // Docker takes no subnets of its own from this block.
+            let subnet = random
+                .chance(70)
+                .then(|| format!("172.16.{}", seed % 128 * 2 + index));
             projects.push(Project::generate(
                 &mut random,
                 format!("{PREFIX}{seed}-{name}"),
                 &external,
+                subnet,
             ));
         }
         Self {
@@ -105,7 +124,7 @@ impl Scenario {
 }
 
 impl Project {
-    fn generate(random: &mut Random, name: String, external: &str) -> Self {
+    fn generate(random: &mut Random, name: String, external: &str, subnet: Option<String>) -> Self {
         let mut internal = BTreeSet::new();
         for (key, percent) in [("back", 60), ("front", 15)] {
             if random.chance(percent) {
@@ -118,13 +137,23 @@ impl Project {
         }
         let mut services = Vec::new();
         for name in names {
-            let service = Service::generate(random, name, &services);
+            let mut service = Service::generate(random, name, &services);
+            if service.hosts.len() == 1 && service.networks.contains_key(FIXED) && random.chance(70) {
+                service.address = subnet
+                    .as_ref()
+                    .map(|subnet| format!("{subnet}.{}", 10 + services.len()));
+            }
+            // With several networks, Docker itself may publish at another address than that of the host name.
+            service.publishes =
+                service.networks.len() == 1 && service.networks.keys().all(|key| !internal.contains(key));
             services.push(service);
         }
         Self {
             name,
             external: external.to_owned(),
             internal,
+            subnet,
+            has_override: random.chance(50),
             services,
         }
     }
@@ -137,21 +166,61 @@ impl Project {
         }
     }
 
+    fn services_on(&self, host: usize) -> impl Iterator<Item = &Service> {
+        self.services
+            .iter()
+            .filter(move |service| service.hosts.contains(&host))
+    }
+
     /// Returns the command that starts a host's part of the project; `None` if it has none.
     pub fn command_on(&self, host: usize) -> Option<String> {
-        let mut options = String::new();
-        let mut names = String::new();
-        for service in &self.services {
-            let count = service.replicas_on(host);
-            if count == 0 {
-                continue;
-            }
-            if count < service.hosts.len() {
-                options += &format!(" --scale {}={count}", service.name);
-            }
-            names += &format!(" {}", service.name);
+        let names = Vec::from_iter(self.services_on(host).map(|service| service.name)).join(" ");
+        (!names.is_empty()).then(|| format!("weave-ctl compose setup {names}; docker compose up -d"))
+    }
+
+    /// Returns everyday commands, after which the same containers must run on a host.
+    pub fn later_commands_on(&self, host: usize) -> Option<String> {
+        let last = self.services_on(host).last()?;
+        let mut commands = "weave-ctl compose setup; docker compose restart".to_owned();
+        // Docker refuses a second container with a static address.
+        if last.address.is_none() {
+            commands += &format!("; docker compose run --rm {} sleep 0", last.name);
         }
-        (!names.is_empty()).then(|| format!("docker compose up -d --no-deps{options}{names}"))
+        Some(commands)
+    }
+
+    /// Returns the command that starts the replicas of all hosts on one engine.
+    pub fn command_on_bridges(&self) -> String {
+        let scale = |service: &Service| format!(" --scale {}={}", service.name, service.hosts.len());
+        format!(
+            "docker compose up -d{}",
+            String::from_iter(self.services.iter().map(scale))
+        )
+    }
+
+    /// Returns the names and texts of the Compose files.
+    pub fn files(&self) -> Vec<(&'static str, String)> {
+        let mut services = "services:\n".to_owned();
+        services.extend(self.services.iter().map(Service::to_string));
+        let mut networks = "networks:\n".to_owned();
+        for key in NETWORKS {
+            let internal = format!("internal: {}", self.internal.contains(key));
+            let fields = match (key, &self.subnet) {
+                // Most files do not declare it.
+                ("default", _) => continue,
+                (SHARED, _) => format!("external: true, name: {}", self.external),
+                (FIXED, Some(net)) => format!(
+                    "{internal}, ipam: {{config: [{{subnet: {net}.0/24, ip_range: {net}.128/25, gateway: {net}.9}}]}}"
+                ),
+                _ => internal,
+            };
+            networks += &format!("  {key}: {{{fields}}}\n");
+        }
+        if self.has_override {
+            vec![("compose.yaml", services), ("compose.override.yaml", networks)]
+        } else {
+            vec![("compose.yaml", services + &networks)]
+        }
     }
 }
 
@@ -178,6 +247,9 @@ impl Service {
             name,
             networks,
             link,
+            depends_on: earlier.last().map(|other| other.name),
+            address: None,
+            publishes: false,
             hosts,
         }
     }
@@ -190,31 +262,13 @@ impl Service {
 impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for project in &self.projects {
-            writeln!(f, "# {}/compose.yaml", project.name)?;
             for host in 0..HOSTS {
                 if let Some(command) = project.command_on(host) {
                     writeln!(f, "# h{}: {command}", host + 1)?;
                 }
             }
-            writeln!(f, "{project}")?;
-        }
-        Ok(())
-    }
-}
-
-impl fmt::Display for Project {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "services:")?;
-        for service in &self.services {
-            write!(f, "{service}")?;
-        }
-        writeln!(f, "networks:")?;
-        for key in NETWORKS {
-            match key {
-                // Most files do not declare it.
-                "default" => {}
-                SHARED => writeln!(f, "  {key}: {{external: true, name: {}}}", self.external)?,
-                _ => writeln!(f, "  {key}: {{internal: {}}}", self.internal.contains(key))?,
+            for (name, text) in project.files() {
+                writeln!(f, "# {}/{name}\n{text}", project.name)?;
             }
         }
         Ok(())
@@ -228,7 +282,13 @@ impl fmt::Display for Service {
         writeln!(f, "    command: sleep 100000")?;
         writeln!(f, "    stop_signal: SIGKILL")?;
         writeln!(f, "    restart: always")?;
-        writeln!(f, "    deploy: {{replicas: {}}}", self.hosts.len())?;
+        writeln!(f, "    deploy: {{replicas: {}}}", self.replicas_on(self.hosts[0]))?;
+        if let Some(other) = self.depends_on {
+            writeln!(f, "    depends_on: [{other}]")?;
+        }
+        if self.publishes {
+            writeln!(f, "    ports: ['{PUBLISHED_PORT}']")?;
+        }
         if let Some(target) = self.link {
             writeln!(f, "    links: ['{target}:{LINK_ALIAS}']")?;
         }
@@ -237,7 +297,14 @@ impl fmt::Display for Service {
         }
         writeln!(f, "    networks:")?;
         for (key, alias) in &self.networks {
-            writeln!(f, "      {key}: {{aliases: [{}]}}", alias.unwrap_or_default())?;
+            writeln!(
+                f,
+                "      {key}:\n        aliases: [{}]",
+                alias.unwrap_or_default()
+            )?;
+            if let (FIXED, Some(address)) = (*key, &self.address) {
+                writeln!(f, "        ipv4_address: {address}")?;
+            }
         }
         Ok(())
     }
