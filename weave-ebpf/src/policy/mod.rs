@@ -22,7 +22,9 @@ use aya_ebpf::bindings::__sk_buff;
 use aya_ebpf::programs::TcContext;
 use weave_common::Source;
 use weave_common::policy::test_run::{self, Mode};
-use weave_common::policy::{AddressIdentity, Direction, PortKey, PortRules, Settings, Verdict, mark};
+use weave_common::policy::{
+    AddressIdentity, Direction, PortKey, PortRules, Settings, Verdict, mac_word, mark,
+};
 
 use crate::maps::source;
 use crate::packet::{DROP, NEXT, eth, ifindex, priority};
@@ -351,7 +353,11 @@ fn is_misaddressed(scratch: &Scratch) -> bool {
     if packet.direction == Direction::Egress || packet.kind == Kind::Unreadable || scratch.is_trusted {
         return false;
     }
-    let Some(own) = source(packet.flow.ifindex).filter(|_| !scratch.is_flooded()) else {
+    // A real frame may have a chosen MAC address by now (`substitute.rs`). The daemon's test runs have that of the host.
+    let is_real_unicast = scratch.job == 0 && !scratch.is_flooded();
+    let Some(own) =
+        source(packet.flow.ifindex).filter(|own| is_real_unicast || mac_word(own.mac) == scratch.to_mac)
+    else {
         return false;
     };
     !has_address(packet.flow.ifindex, own, packet.flow.local, packet.is_ipv6)
