@@ -8,7 +8,8 @@ image() (
     mkdir -p bin etc/nginx run var/lib/nginx var/log/nginx
     cp -L "$(command -v "$2")" bin/
     cp -L "$(command -v busybox)" bin/
-    for file in $(ldd "bin/$2" | grep -o '/[^ ]*'); do cp -L --parents "$file" .; done
+    # ldd omits the loader of a program that needs no library.
+    for file in $({ ldd /bin/sh | grep /ld-; ldd "bin/$2"; } | grep -o '/[^ ]*'); do cp -L --parents "$file" .; done
     for name in ping sh sleep touch wget; do ln -s busybox bin/$name; done
     printf 'root:x:0:0::/:\nnobody:x:65534:65534::/:\n' >etc/passwd
     printf 'root:x:0:\nnogroup:x:65534:\n' >etc/group
