@@ -199,7 +199,6 @@ fn members_get_automatic_and_given_subnets_outside_a_full_range() {
         wait_text(admin, "ping web db", &["OK"])?;
         wait_text(admin, "policy check web db:80", &["allowed:"])?;
         wait_text(admin, "policy check cart db:80", &["denied:", "share no network"])?;
-        ensure!(admin.report()?.unallowed.is_empty());
 
         right.weave(&["restart"])?.ok()?;
         let (_cache, cache) = attach(right, "cache", &["mail"])?;

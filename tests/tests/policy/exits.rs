@@ -230,9 +230,13 @@ fn a_denial_holds_at_a_port_that_another_host_publishes() {
         let _clients = [site.run("web", "--net=weave")?, site.run("job", "--net=weave")?];
         let other = Engine::start(lab.host(2)?)?;
         other.launch(&[&host.address().to_string()])?;
+        // To the clients' host, the addresses of this network are not those of containers.
+        other
+            .weave(&["network", "create", "far", "--subnet=172.22.1.0/24"])?
+            .ok()?;
         other.run_with(
             "box",
-            &["--name=db", "--label=app=db", "--net=weave", "--publish=8080:80"],
+            &["--name=db", "--label=app=db", "--net=far", "--publish=8080:80"],
         )?;
         let _server = Server::start(&other.netns_of("db")?, 80, "server")?;
         let frontend = SocketAddr::new(other.host().address(), 8080).to_string();

@@ -41,6 +41,7 @@ use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
+use weave_types::network::Networks;
 use weave_types::next_multiple;
 
 pub use events::{
@@ -280,9 +281,22 @@ impl Policy {
         self.revision += 1;
     }
 
-    /// Notes a change of the address ring, which decides what a quarantine denies.
+    /// Follows a change of the named networks.
+    pub(crate) fn set_networks(&mut self, networks: &Networks) {
+        let unjoined = Vec::from_iter(
+            networks
+                .disjoint()
+                .filter(|entry| !networks.applies(entry))
+                .cloned(),
+        );
+        let unjoined = (!unjoined.is_empty()).then(|| Networks::new(None, None, unjoined));
+        self.revision += u64::from(self.members.unjoined != unjoined);
+        self.members.unjoined = unjoined;
+    }
+
+    /// Notes a change of the address ring, which decides what a quarantine denies, and whose labels count on unjoined networks.
     pub(crate) fn ring_changed(&mut self) {
-        self.revision += u64::from(!self.channel.claims.is_empty());
+        self.revision += u64::from(!self.channel.claims.is_empty() || self.members.unjoined.is_some());
     }
 
     /// Withdraws the labels of the containers of a host that has left for good.
@@ -689,6 +703,7 @@ impl Policy {
             world.set_holder(&endpoint.addresses, cluster.holder(&endpoint).as_ref());
             world.set_unfiltered(&endpoint.addresses, &endpoint.unfiltered);
         }
+        self.members.add_unjoined(context, records, &mut world);
         self.members.add_limited_hosts(self.own, records, &mut world);
         for (ifindex, port) in self.ports.iter() {
             let holder = port.endpoint.as_ref().and_then(|own| cluster.holder(own));

@@ -104,9 +104,13 @@ impl World {
             .filter_map(|port| self.published_elsewhere.get(&(host, port)))
             .flatten()
             .find_map(|&(server, port)| {
+                let mut ends = [client, server].map(|address| self.remote(address));
+                if let Some(holder) = self.unjoined.get(&server) {
+                    ends[1].workload = Some(&holder.workload);
+                }
                 let mut directions = Direction::BOTH.into_iter();
                 let direction =
-                    directions.find(|direction| self.admin_denies(*direction, [client, server], port))?;
+                    directions.find(|direction| self.admin_denies_between(*direction, &ends, port))?;
                 Some((direction, server, port))
             })
     }
@@ -125,21 +129,25 @@ impl World {
 
     /// Returns whether a rule of the tier `Admin` keeps a client from a server. The client's other egress rules apply to the
     /// address that it has connected to.
-    pub(crate) fn admin_denies(
+    pub(crate) fn admin_denies(&self, direction: Direction, ends: [IpAddr; 2], port: Port) -> bool {
+        self.admin_denies_between(direction, &ends.map(|address| self.remote(address)), port)
+    }
+
+    fn admin_denies_between(
         &self,
         direction: Direction,
-        [client, server]: [IpAddr; 2],
+        [client, server]: &[Remote<'_>; 2],
         port: Port,
     ) -> bool {
         let (own, other) = match direction {
             Direction::Egress => (client, server),
             Direction::Ingress => (server, client),
         };
-        let Some(workload) = self.workload(own) else {
+        let Some(workload) = own.workload else {
             return false;
         };
         let set = RuleSet::for_forwarding(self, workload, direction);
-        matches!(set.decide_for(&self.remote(other), port), Decision::Denied(at) if set.rules[at].rule.tier == Tier::Admin)
+        matches!(set.decide_for(other, port), Decision::Denied(at) if set.rules[at].rule.tier == Tier::Admin)
     }
 }
 

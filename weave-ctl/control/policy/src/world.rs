@@ -28,6 +28,9 @@ pub struct World {
     pub documents: Vec<Arc<Document>>,
     /// Containers of all hosts, by address.
     pub holders: BTreeMap<IpAddr, Holder>,
+    /// Containers on the external networks that this host has not joined, by address. Here these addresses mean something else, and
+    /// only published ports lead to the containers.
+    pub unjoined: BTreeMap<IpAddr, Holder>,
     /// Address space of the other hosts that have a scope, with a stand-in for the containers that they have not labelled.
     pub(crate) limited: BTreeMap<Block, Arc<Workload>>,
     /// Interfaces of this host's containers, by the interface index of their port.
@@ -189,6 +192,7 @@ impl World {
                 .insert(document.id.name.clone(), document.labels.clone());
         }
         let workloads = (self.holders.values().map(|holder| &holder.workload))
+            .chain(self.unjoined.values().map(|holder| &holder.workload))
             .chain(self.limited.values())
             .chain(self.ports.values().flat_map(|port| &port.workload));
         for value in workloads.clone().flat_map(|workload| &workload.egress) {
@@ -232,6 +236,15 @@ impl World {
                 Some(holder) => self.holders.insert(*address, holder.clone()),
                 None => self.holders.remove(address),
             };
+        }
+    }
+
+    /// Makes the [`Self::unjoined`] containers known by their addresses, for commands that are about the whole cluster.
+    pub fn include_unjoined(&mut self) {
+        for (address, holder) in std::mem::take(&mut self.unjoined) {
+            if self.workload(address).is_none() {
+                self.holders.insert(address, holder);
+            }
         }
     }
 

@@ -290,6 +290,12 @@ impl Worker {
                     process.problems.extend(self.failures.current());
                 }
                 report.unallowed = unallowed.unwrap_or_default();
+                // In a partial mesh, the floods of all networks pass through all hosts.
+                let networks = host.node.networks();
+                for unjoined in networks.disjoint().filter(|entry| !networks.applies(entry)) {
+                    let subnet = weave_types::address::IpNetwork::from(unjoined.network.subnet);
+                    report.unallowed.retain(|one| !subnet.contains(one.address));
+                }
                 report.rising_drops = self.drops.rising(now);
                 let _ = answer.send(report);
             }

@@ -113,6 +113,7 @@ impl Node {
             .set_networks(Arc::clone(registry.table()));
         if let Some(table) = registry.take_table() {
             self.is_allowed_stale = true;
+            parts.policy.set_networks(&table);
             self.out.push(Output::Networks(table));
         }
         for (peer, record) in registry.take_unsaved() {

@@ -11,11 +11,12 @@ use serde_json::Value;
 use weave_membership::roster::{Role, Roster};
 use weave_mesh::records::Standing;
 use weave_policy::records::{Endpoint, Records};
-use weave_policy::world::World;
+use weave_policy::world::{Holder, World};
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
+use weave_types::network::Networks;
 
 use super::Context;
 use crate::{InvalidValue, Saved, Updates};
@@ -40,6 +41,8 @@ pub(super) struct Members {
     ipv6: Option<Ipv6Range>,
     /// Addresses that each host may label; `None` without host keys.
     pub(super) allowed: Option<Arc<AllowedAddresses>>,
+    /// External networks that this host has not joined, if there are any.
+    pub(super) unjoined: Option<Networks>,
 }
 
 impl Members {
@@ -54,6 +57,7 @@ impl Members {
             silent_since: BTreeMap::new(),
             ipv6,
             allowed: None,
+            unjoined: None,
         })
     }
 
@@ -165,6 +169,26 @@ impl Members {
         }
     }
 
+    /// Adds the containers on the external networks that this host has not joined to a snapshot.
+    pub(super) fn add_unjoined(&self, context: &Context<'_>, records: &Records, world: &mut World) {
+        let Some(networks) = &self.unjoined else { return };
+        let limited = records.locked().map(Roster::scoped_members).unwrap_or_default();
+        for (host, endpoint) in records.remote_endpoints() {
+            let may_run = limited
+                .get(&host)
+                .is_none_or(|host| host.may_run(&endpoint.workload.namespace));
+            for &address in &endpoint.addresses {
+                if may_run && networks.at(address).is_some() && self.owner(context, address) == Some(host) {
+                    let holder = Holder {
+                        workload: Arc::new(endpoint.workload.clone()),
+                        instance: endpoint.since,
+                    };
+                    world.unjoined.insert(address, holder);
+                }
+            }
+        }
+    }
+
     /// Returns the containers of other hosts. Of two with one address, the one that has it comes later.
     pub(super) fn remote_containers<'a>(
         &self,
@@ -194,10 +218,12 @@ pub(super) fn add_published_ports(context: &Context<'_>, records: &Records, worl
     {
         // Only the claim that has won counts.
         let holds = |address: &&IpAddr| {
-            world
+            let mut holders = world
                 .holders
                 .get(address)
-                .is_some_and(|holder| holder.instance == endpoint.since)
+                .into_iter()
+                .chain(world.unjoined.get(address));
+            holders.any(|holder| holder.instance == endpoint.since)
         };
         if let Some(&server) = endpoint.addresses.iter().find(holds) {
             let addresses = hosts

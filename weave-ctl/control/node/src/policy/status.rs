@@ -120,6 +120,7 @@ impl Policy {
         let mut world = self.world(context);
         self.add_quarantines(context, &mut world);
         self.cluster.add_services(&mut world);
+        world.include_unjoined();
         let holders = records.remote_endpoints().flat_map(|(host, endpoint)| {
             let is_held = |address: &&IpAddr| {
                 world.workload(**address) == Some(&endpoint.workload) && world.port_of(**address).is_none()

@@ -11,6 +11,8 @@ use weave_policy::workload::Port;
 use weave_policy::world::World;
 use weave_policy::{PolicyError, explain};
 use weave_reconciler::policy::without_this_host;
+use weave_types::address::IpNetwork;
+use weave_types::network::{Entry, Networks};
 
 use super::lookup::{Refusal, name_rules};
 use super::{Inspector, TIMEOUT, defuse};
@@ -92,7 +94,7 @@ impl Inspector {
         for resolution in &without_this_host(self.0.host.netlink(), &world, &lookup.resolutions).await {
             world.assume_resolution(source, resolution);
         }
-        let networks = self.0.node.networks();
+        let networks = with_containers(&self.0.node.networks(), &world);
         let forwarded = (self.0.forwarded)();
         let mut verdicts = Vec::new();
         for target in targets {
@@ -192,6 +194,22 @@ impl Inspector {
         }
         Ok(())
     }
+}
+
+/// Returns this host's networks, and those of the containers that it knows elsewhere.
+fn with_containers(networks: &Networks, world: &World) -> Networks {
+    let is_inhabited = |entry: &Entry| {
+        let subnet = IpNetwork::from(entry.network.subnet);
+        world
+            .holders
+            .range(subnet.network()..=subnet.broadcast())
+            .next()
+            .is_some()
+    };
+    let entries = networks
+        .disjoint()
+        .filter(|entry| networks.applies(entry) || is_inhabited(entry));
+    Networks::new(networks.pool(), networks.ipv6(), entries.cloned().collect())
 }
 
 /// Corrects which ends run elsewhere in the verdict of another host.
