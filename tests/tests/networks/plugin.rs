@@ -68,7 +68,8 @@ fn docker_networks_are_named_networks() {
         let peer = one.host().address().to_string();
         let launch_two = || two.launch(&[OPTIONS[0], OPTIONS[1], &peer]);
         launch_two()?;
-        let back = "--internal --subnet=172.29.7.0/24 --gateway=172.29.7.1 --aux-address=a=172.29.7.2";
+        let back = "--internal --subnet=172.29.7.0/24 --gateway=172.29.7.1 --aux-address=a=172.29.7.2 \
+                    --opt=works.weave.static-addresses=172.29.7.3,172.29.7.77";
         one.host().sh(&format!(
             "{CREATE} {back} --ipam-opt name=back --ipam-opt internal=true back && {CREATE} front"
         ))?;
@@ -79,12 +80,17 @@ fn docker_networks_are_named_networks() {
 
         one.run("web", "front")?;
         one.host().sh("docker network connect back web")?;
-        ensure!(!["172.29.7.1", "172.29.7.2"].contains(&address(&one, "web", "back")?.as_str()));
+        ensure!(
+            !["172.29.7.1", "172.29.7.2", "172.29.7.3"].contains(&address(&one, "web", "back")?.as_str())
+        );
         two.run_with("box", &["--net=back", "--name=db", "--ip=172.29.7.77"])?;
         two.run("client", "front")?;
         one.wait_ping("web", "172.29.7.77")?;
         two.wait_ping("client", address(&one, "web", "front")?)?;
         check_gwbridge(&one)?;
+        // Docker would have given this subnet to its gateway bridge.
+        one.weave(&["network", "create", "--subnet=172.18.0.0/16", "usual"])?
+            .ok()?;
         let routes = two.host().sh("docker exec db ip route")?;
         ensure!(
             routes.contains("224.0.0.0/4") && !routes.contains("default"),

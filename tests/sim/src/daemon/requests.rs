@@ -43,7 +43,7 @@ impl World<Daemon> {
         let allocate = |owner, subnet, early| Request::Allocate {
             owner,
             subnet,
-            preferred: None,
+            preference: weave_ipam::operations::Preference::default(),
             is_container: true,
             early,
         };

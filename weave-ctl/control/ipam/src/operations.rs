@@ -145,12 +145,25 @@ pub(super) struct Allocate {
 }
 
 /// Order in which an allocation tries the free addresses of this peer's space.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Preference {
     /// Address that is taken if it is free.
     pub first: Option<Address>,
     /// Addresses that are taken only as the last resort.
     pub last: BTreeSet<Address>,
+    /// Addresses that are never taken.
+    pub excluded: BTreeSet<Address>,
+}
+
+impl Preference {
+    /// Returns the preference for one address, if there is one.
+    #[must_use]
+    pub fn of(first: Option<Address>) -> Self {
+        Self {
+            first,
+            ..Self::default()
+        }
+    }
 }
 
 /// Options of a claim.
@@ -285,11 +298,7 @@ impl Allocator {
             return None;
         }
         let source = self.source_of(*subnet);
-        let hosts = source.host_range();
-        let claim = |addr: &Address| hosts.contains(*addr) && self.space.claim(*addr).is_ok();
-        let preferred = allocate.preference.first.filter(claim);
-        let unspared = preferred.or_else(|| self.take_unspared(hosts, &allocate.preference.last));
-        if let Some(addr) = unspared.or_else(|| self.space.allocate(hosts)) {
+        if let Some(addr) = self.take_preferring(source.host_range(), &allocate.preference) {
             let cidr = Cidr { addr, prefix_len };
             self.record(id, allocate.kind, cidr);
             return Some(Reply::Allocated(cidr));
@@ -299,6 +308,19 @@ impl Allocator {
         }
         self.request_space(out, source);
         None
+    }
+
+    /// Takes a free address of a range from this peer's space.
+    fn take_preferring(&mut self, hosts: Range, preference: &Preference) -> Option<Address> {
+        let mut claim = |addr: &Address| hosts.contains(*addr) && self.space.claim(*addr).is_ok();
+        let set_aside = Vec::from_iter(preference.excluded.iter().copied().filter(&mut claim));
+        let preferred = preference.first.filter(claim);
+        let unspared = preferred.or_else(|| self.take_unspared(hosts, &preference.last));
+        let taken = unspared.or_else(|| self.space.allocate(hosts));
+        for addr in set_aside {
+            self.release(addr);
+        }
+        taken
     }
 
     /// Returns the error for a further address of a subnet, if no donor would give it to this host.

@@ -11,7 +11,7 @@ use weave_api_types::v1::cluster::{
 use weave_api_types::v1::{self, ErrorCode};
 use weave_ipam::adopt::Adopted;
 pub use weave_ipam::operations::RequestId;
-use weave_ipam::operations::{ClaimOptions, IpamError};
+use weave_ipam::operations::{ClaimOptions, IpamError, Preference};
 use weave_membership::nodes::{NodeIdentity, NodeList};
 use weave_mesh::crypto::Password;
 use weave_mesh::targets::ResolvedPeer;
@@ -31,8 +31,7 @@ pub enum Request {
     Allocate {
         owner: String,
         subnet: Option<Cidr>,
-        /// Address to take if it is free.
-        preferred: Option<Address>,
+        preference: Preference,
         is_container: bool,
         early: bool,
     },

@@ -9,7 +9,7 @@ use weave_api_types::v1::cluster::{
     Locked, PasswordFinished, PasswordProgress, Recovered, Revoked,
 };
 use weave_ipam::adopt::Adopted;
-use weave_ipam::operations::ClaimOptions;
+use weave_ipam::operations::{ClaimOptions, Preference};
 use weave_membership::roster::{Fingerprint, PublicKey, SecretKey};
 use weave_mesh::crypto::Password;
 use weave_names::entry::{Id, Scope, State};
@@ -25,12 +25,11 @@ use crate::peer_names::ParsedPeers;
 use crate::{NodeHandle, Replied};
 
 /// Options of [`NodeHandle::allocate`].
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Allocation {
     /// `None` for the default subnet.
     pub subnet: Option<Cidr>,
-    /// Address to take if it is free.
-    pub preferred: Option<Address>,
+    pub preference: Preference,
     /// Whether the address is released when the owner's container ends.
     pub is_container: bool,
     /// Whether to answer before the address is saved. [`NodeHandle::confirm`] waits for that.
@@ -137,7 +136,7 @@ impl NodeHandle {
         self.ask_with_retry(|| Request::Allocate {
             owner: owner.to_owned(),
             subnet: allocation.subnet,
-            preferred: allocation.preferred,
+            preference: allocation.preference.clone(),
             is_container: allocation.is_container,
             early: allocation.early,
         })

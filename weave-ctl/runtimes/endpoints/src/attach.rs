@@ -25,7 +25,7 @@ use weave_types::network::{self, Holder, InvalidName, NetworkName, NetworkSpec};
 use weave_types::sources::Sources;
 use weave_types::usable;
 
-use crate::control::Pending;
+use crate::control::{Pending, Preference};
 use crate::degraded::{self, FORMER_ADDRESS, NAMES};
 use crate::{Assigned, Choices, Endpoints, Error, Record, Runtime, Slot, State, check_network, locked};
 use weave_node::RequestError;
@@ -573,7 +573,12 @@ impl Attaching {
                 };
                 let allocated = state
                     .control
-                    .allocate(&record.owner, subnet, preferred, record.runtime.lease())
+                    .allocate(
+                        &record.owner,
+                        subnet,
+                        Preference::of(preferred),
+                        record.runtime.lease(),
+                    )
                     .await?;
                 locked(&self.unsaved).push(allocated.saved);
                 allocated.cidr.into()

@@ -9,6 +9,7 @@ use serde_json::Value;
 use weave_api_types::waiting::Wait;
 pub use weave_ipam::operations::ANONYMOUS;
 use weave_ipam::operations::ClaimOptions;
+pub use weave_ipam::operations::Preference;
 use weave_linux::link::Link;
 use weave_names::containers;
 use weave_names::names::Filter;
@@ -67,7 +68,7 @@ impl ControlPlane {
         self.node.claim(owner, cidr, options).await
     }
 
-    /// Allocates an address, unless the owner has one in the subnet. Takes the preferred address if that is free.
+    /// Allocates an address, unless the owner has one in the subnet.
     ///
     /// # Errors
     /// If the allocator refuses the subnet, the disk fails, the end of the container cancels the request, or the
@@ -76,13 +77,13 @@ impl ControlPlane {
         &self,
         owner: &str,
         subnet: Cidr,
-        preferred: Option<Address>,
+        preference: Preference,
         lease: Lease,
     ) -> Result<Allocated, RequestError> {
         let node = self.node.clone();
         let allocation = Allocation {
             subnet: Some(subnet),
-            preferred,
+            preference,
             is_container: lease == Lease::UntilContainerEnds,
             early: true,
         };

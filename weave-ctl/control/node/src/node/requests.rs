@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use weave_api_types::v1::cluster::PasswordProgress;
 use weave_ipam::allocator::Allocator;
-use weave_ipam::operations::{EXPOSE, IpamError, MAX_PENDING, Preference};
+use weave_ipam::operations::{EXPOSE, IpamError, MAX_PENDING};
 use weave_ipam::takeover_channel::TakeoverMessage;
 use weave_ipam::{IfReachable, OwnerKind};
 use weave_mesh::channel::ChannelContext;
@@ -74,7 +74,7 @@ impl Node {
             Request::Allocate {
                 owner,
                 subnet,
-                preferred,
+                mut preference,
                 is_container,
                 early,
             } => {
@@ -90,10 +90,6 @@ impl Node {
                     OwnerKind::Container
                 } else {
                     OwnerKind::Other
-                };
-                let mut preference = Preference {
-                    first: preferred,
-                    ..Preference::default()
                 };
                 if owner == EXPOSE {
                     preference.last = self.gossip.parts.policy.unfit_for_bridge();

@@ -180,7 +180,7 @@ impl Members {
             for &address in &endpoint.addresses {
                 if may_run && networks.at(address).is_some() && self.owner(context, address) == Some(host) {
                     let holder = Holder {
-                        workload: Arc::new(endpoint.workload.clone()),
+                        workload: Arc::clone(&endpoint.workload),
                         instance: endpoint.since,
                     };
                     world.unjoined.insert(address, holder);

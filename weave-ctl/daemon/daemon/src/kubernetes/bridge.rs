@@ -61,9 +61,7 @@ async fn acquire(wanted: Wanted, node: &NodeHandle, host: &HostHandle) -> Result
         Wanted::Any(subnet) => {
             let allocation = Allocation {
                 subnet,
-                preferred: None,
-                is_container: false,
-                early: false,
+                ..Allocation::default()
             };
             Ok(node.allocate(OWNER, allocation).await?.into())
         }

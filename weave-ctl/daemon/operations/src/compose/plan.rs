@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use serde_json::{Map, Value};
+use weave_docker::plugin::options::{OUTBOUND_IPV6, STATIC_ADDRESSES};
 use weave_types::address::Cidr;
 use weave_types::network::{self, NetworkName};
 
-use super::project::{Network, Project, Services};
+use super::project::{Network, Project, Services, join};
 use crate::{Failure, Outcome};
 
 /// Drivers that weave's takes the place of. `weave` lets Docker allocate addresses, which then repeat on other hosts.
@@ -34,6 +35,8 @@ pub(super) struct Move {
     pub name: String,
     pub is_internal: bool,
     pub disables_ipv6: bool,
+    /// Further driver options.
+    pub options: Map<String, Value>,
     /// New value of `ipam.config`, if it changes.
     pub subnets: Option<Vec<Value>>,
 }
@@ -63,7 +66,7 @@ impl Plan {
                 }
             } else if let Some(driver) = foreign {
                 plan.leave(key, driver);
-            } else if let Err(reason) = plan.add(key, network, host) {
+            } else if let Err(reason) = plan.add(project, key, network, host) {
                 let text = format!(
                     "The network {} cannot be on weave: {}",
                     key.escape_debug(),
@@ -108,7 +111,7 @@ impl Plan {
         self.preparations.push(format!("weave network create {name}"));
     }
 
-    fn add(&mut self, key: &str, network: &Network, host: &Host) -> Outcome {
+    fn add(&mut self, project: &Project, key: &str, network: &Network, host: &Host) -> Outcome {
         if network.name == network::DEFAULT {
             bail!("its name is that of the default network. Add 'external: true', or choose another name.");
         }
@@ -128,7 +131,16 @@ impl Plan {
         }
         let existing = host.docker_networks.get(&network.name);
         self.needs_down |= existing.is_some_and(|driver| *driver != host.driver);
+        let mut options = Map::new();
+        if network.enable_ipv6 {
+            options.insert(OUTBOUND_IPV6.to_owned(), "true".into());
+        }
+        let addresses = project.static_addresses(key);
+        if !addresses.is_empty() {
+            options.insert(STATIC_ADDRESSES.to_owned(), join(addresses, ",").into());
+        }
         self.moves.push(Move {
+            options,
             key: key.to_owned(),
             name: network.name.clone(),
             is_internal: network.internal,

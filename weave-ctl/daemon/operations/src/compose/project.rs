@@ -80,6 +80,7 @@ impl Service {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct StaticAddresses {
+    pub ipv4_address: String,
     pub ipv6_address: String,
 }
 
@@ -169,6 +170,16 @@ impl Project {
             }
         }
         Ok(project)
+    }
+
+    /// Returns the static IPv4 addresses of all services on a network, wherever they run.
+    pub fn static_addresses(&self, network: &str) -> BTreeSet<&String> {
+        let given = self
+            .services
+            .values()
+            .filter_map(|service| service.networks.get(network)?.as_ref());
+        let addresses = given.map(|given| &given.ipv4_address);
+        addresses.filter(|address| !address.is_empty()).collect()
     }
 
     /// Returns the mounts of a service whose data stay on one host, each after its volume's name or its path.

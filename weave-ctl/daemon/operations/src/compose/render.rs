@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 use weave_docker::container::service_link;
-use weave_docker::plugin::options::OUTBOUND_IPV6;
 
 use super::plan::{Host, Move};
 use super::project::{Definitions, Project, Service, Services};
@@ -29,7 +28,9 @@ pub(super) fn merging(moves: &[Move], driver: &str) -> String {
         }
         if network.disables_ipv6 {
             text += "    enable_ipv6: false\n";
-            text += &format!("    driver_opts: {}\n", json!({OUTBOUND_IPV6: "true"}));
+        }
+        if !network.options.is_empty() {
+            text += &format!("    driver_opts: {}\n", json!(network.options));
         }
         text += &format!("    ipam:\n      driver: {driver}\n");
         if let Some(subnets) = &network.subnets {
@@ -63,9 +64,11 @@ pub(super) fn replacing(moves: &[Move], driver: &str, definitions: &Definitions)
         fields.insert("ipam".to_owned(), ipam);
         if network.disables_ipv6 {
             fields.insert("enable_ipv6".to_owned(), json!(false));
+        }
+        if !network.options.is_empty() {
             let options = fields.get("driver_opts").and_then(|given| given.as_object());
             let mut options = options.cloned().unwrap_or_default();
-            options.insert(OUTBOUND_IPV6.to_owned(), json!("true"));
+            options.extend(network.options.clone());
             fields.insert("driver_opts".to_owned(), options.into());
         }
         text += &format!("  {}:\n", json!(network.key));

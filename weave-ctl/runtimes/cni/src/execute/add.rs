@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
-use weave_endpoints::control::Lease;
+use weave_endpoints::control::{Lease, Preference};
 use weave_endpoints::{
     Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, check_network, qualify,
 };
@@ -312,7 +312,7 @@ impl Cni {
         let take = async {
             if chosen.is_empty() {
                 let allocated = control
-                    .allocate(&owner, subnet, None, Lease::UntilReleased)
+                    .allocate(&owner, subnet, Preference::default(), Lease::UntilReleased)
                     .await?;
                 return allocated.saved.await.map(|()| vec![allocated.cidr.into()]);
             }
@@ -374,7 +374,8 @@ impl Cni {
         let cidr = match inside.or(around) {
             Some(found) => found,
             None => {
-                let allocated = control.allocate(expose::OWNER, subnet, None, Lease::UntilReleased);
+                let allocated =
+                    control.allocate(expose::OWNER, subnet, Preference::default(), Lease::UntilReleased);
                 let allocated = self.endpoints.within(ADDRESS_TIMEOUT, allocated).await?;
                 allocated.saved.await.map(|()| allocated.cidr)?
             }

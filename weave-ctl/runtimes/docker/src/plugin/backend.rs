@@ -1,10 +1,11 @@
 //! Addresses and interfaces for the plugins: from the daemon, or from the standby process.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use futures_util::TryFutureExt as _;
-use weave_endpoints::control::{ANONYMOUS, Lease};
+use weave_endpoints::control::{ANONYMOUS, Lease, Preference};
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted};
 use weave_linux::{Mac, plugin_pair};
 use weave_node::{Detail, RequestError};
@@ -66,8 +67,13 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         std::future::ready(Err(Refusal::NotRunning))
     }
 
-    /// Allocates an address of a range, for the container that the engine at this address is starting.
-    fn allocate(&self, _: Cidr, _: &str) -> impl Future<Output = Result<Cidr, Refusal>> + Send {
+    /// Allocates an address of a range except for some, for the container that the engine at this address is starting.
+    fn allocate(
+        &self,
+        _: Cidr,
+        _: BTreeSet<Address>,
+        _: &str,
+    ) -> impl Future<Output = Result<Cidr, Refusal>> + Send {
         std::future::ready(Err(Refusal::NotRunning))
     }
 
@@ -179,11 +185,17 @@ impl Backend for Endpoints {
             .await?)
     }
 
-    async fn allocate(&self, range: Cidr, docker: &str) -> Result<Cidr, Refusal> {
-        let preferred = successor::address(self, docker, range).await;
+    async fn allocate(
+        &self,
+        range: Cidr,
+        excluded: BTreeSet<Address>,
+        docker: &str,
+    ) -> Result<Cidr, Refusal> {
+        let mut preference = Preference::of(successor::address(self, docker, range).await);
+        preference.excluded = excluded;
         let allocated = self
             .control()
-            .allocate(ANONYMOUS, range, preferred, Lease::UntilReleased);
+            .allocate(ANONYMOUS, range, preference, Lease::UntilReleased);
         let saved = allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
         Ok(self.within(ADDRESS_TIMEOUT, saved).await?)
     }

@@ -150,9 +150,8 @@ impl<B: Backend> Plugin<B> {
         subnets.iter().copied().try_for_each(usable::subnet)?;
         let mut known = Known {
             multicast,
-            outbound: options::Outbound::of_request(request),
             internal: request.option("com.docker.network.internal") == Some(&Value::Bool(true)),
-            ..Known::default()
+            ..Known::of_request(request)
         };
         for subnet in request
             .ipv4_data

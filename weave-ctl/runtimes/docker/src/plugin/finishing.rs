@@ -126,7 +126,7 @@ impl Finisher {
         if !Path::new(&request.sandbox_key).is_absolute() {
             return;
         }
-        self.prepare_ipv6().await;
+        self.prepare_gateway_bridge().await;
         let is_starting = container.as_ref().is_some_and(|one| one.open(&one.name).is_err());
         let joined = Arc::new(Joined {
             endpoint: request.endpoint_id.clone(),
@@ -146,13 +146,27 @@ impl Finisher {
         pending.insert(request.endpoint_id.clone(), Pending { joined, poller });
     }
 
-    /// Gives `docker_gwbridge` IPv6 if any network asks for it. That is possible only before its first container.
-    async fn prepare_ipv6(&self) {
-        if !availability::is_serving() || !self.networks.all().values().any(Known::needs_outbound_ipv6) {
+    /// Gives `docker_gwbridge` a subnet that suits named networks, and IPv6 if any network asks for it. Both are possible only
+    /// before its first container.
+    async fn prepare_gateway_bridge(&self) {
+        let networks = self.networks.all();
+        let needs_ipv6 = networks.values().any(Known::needs_outbound_ipv6);
+        let is_needed = needs_ipv6 || networks.values().any(Known::is_named);
+        if !is_needed || !availability::is_serving() {
             return;
         }
         let _only_one = self.replacing.lock().await;
-        if let Err(error) = gateway_bridge::enable_ipv6(&self.docker).await {
+        let routes = weave_types::routes::read().unwrap_or_default();
+        if routes.iter().all(|route| route.device != gwbridge::NAME) {
+            let table = self.endpoints.control().node.networks();
+            let mut taken = Vec::from_iter(routes.iter().map(|route| route.destination));
+            taken.extend(table.all().iter().map(|entry| entry.network.subnet));
+            taken.extend(self.endpoints.control().host.config().range);
+            if let Err(error) = gateway_bridge::create_missing(&self.docker, &taken).await {
+                tracing::info!(%error, "leaving the creation of docker_gwbridge to Docker");
+            }
+        }
+        if needs_ipv6 && let Err(error) = gateway_bridge::enable_ipv6(&self.docker).await {
             tracing::warn!(%error, "cannot create docker_gwbridge with IPv6");
         }
     }

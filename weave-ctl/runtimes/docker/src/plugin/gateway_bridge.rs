@@ -1,10 +1,12 @@
 //! Docker's network `docker_gwbridge`, through which the containers of plugins reach the outside; see [`gwbridge`].
 
+use std::net::Ipv4Addr;
+
 use hyper::Method;
 use serde_json::{Value, json};
 use weave_linux::gwbridge::{self, NAME};
 use weave_linux::{NetError, Netns, parse_mac};
-use weave_types::address::network;
+use weave_types::address::{Cidr, network};
 
 use crate::client::{self, DockerError};
 
@@ -41,30 +43,52 @@ pub(crate) async fn confine(docker: &str, id: &str, ns: &Netns) -> Result<(), Ne
     port.confine(mac, &addresses).await
 }
 
-/// Gives the network IPv6, which Docker itself never does. An existing one is created again with its other settings, unless it
-/// has containers. Does nothing on older engines.
-pub(super) async fn enable_ipv6(docker: &str) -> Result<(), DockerError> {
-    let existing = match inspect(docker).await {
-        Ok(found) if found["EnableIPv6"] == true || found["Containers"] != json!({}) => return Ok(()),
-        Err(DockerError::NotFound(_)) => None,
-        found => Some(found?),
-    };
-    if !routes_ipv6(&client::get(docker, "/version").await?) {
-        return Ok(());
+/// Creates the network unless it exists, in a subnet that overlaps none of `taken`. Docker would take 172.18.0.0/16, which many
+/// Compose files want for themselves, and doesn't know the subnets of weave's networks.
+pub(super) async fn create_missing(docker: &str, taken: &[Cidr]) -> Result<(), DockerError> {
+    match inspect(docker).await {
+        Err(DockerError::NotFound(_)) => {}
+        found => return found.map(drop),
     }
+    let info: Value = client::get(docker, "/info").await?;
+    let has_own_pools = info["DefaultAddressPools"]
+        .as_array()
+        .is_some_and(|pools| !pools.is_empty());
     let mut network = json!({
         "Name": NAME,
         "Driver": "bridge",
-        "EnableIPv6": true,
+        "CheckDuplicate": true,
         "Options": {
             "com.docker.network.bridge.name": NAME,
             "com.docker.network.bridge.enable_icc": "false",
             "com.docker.network.bridge.enable_ip_masquerade": "true",
         },
     });
-    let Some(existing) = existing else {
-        return create(docker, &network).await;
-    };
+    if !has_own_pools && let Some(subnet) = free_subnet(taken) {
+        network["IPAM"] = json!({"Driver": "default", "Config": [{"Subnet": subnet}]});
+    }
+    create(docker, &network).await
+}
+
+/// Returns a part of Docker's default address pools that users rarely choose.
+fn free_subnet(taken: &[Cidr]) -> Option<Cidr> {
+    let candidates = [27, 26, 24, 23].map(|second| Cidr {
+        addr: Ipv4Addr::new(172, second, 208, 0).to_bits(),
+        prefix_len: 20,
+    });
+    let is_free = |subnet: &Cidr| !taken.iter().any(|other| other.overlaps(*subnet));
+    candidates.into_iter().find(is_free)
+}
+
+/// Gives the network IPv6, which Docker itself never does. It is created again with its other settings, unless it has
+/// containers. Does nothing on older engines.
+pub(super) async fn enable_ipv6(docker: &str) -> Result<(), DockerError> {
+    let existing = inspect(docker).await?;
+    let may_change = existing["EnableIPv6"] != true && existing["Containers"] == json!({});
+    if !may_change || !routes_ipv6(&client::get(docker, "/version").await?) {
+        return Ok(());
+    }
+    let mut network = json!({"Name": NAME, "EnableIPv6": true});
     for setting in ["Driver", "IPAM", "Internal", "Labels", "Options"] {
         network[setting] = existing[setting].clone();
     }

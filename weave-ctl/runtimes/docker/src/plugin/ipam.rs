@@ -44,6 +44,13 @@ impl Promised {
     }
 }
 
+/// Address that Docker asks for.
+#[derive(Clone, Copy)]
+enum Wanted<'a> {
+    Exact(IpAddr),
+    AnyBut(&'a BTreeSet<Address>),
+}
+
 /// Addresses of a Docker network. Its text is the ID by which Docker refers to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pool {
@@ -139,11 +146,11 @@ impl Pool {
         }
     }
 
-    /// Claims the address `wanted`, or else allocates one. `docker` is the address of the engine.
+    /// Claims or allocates an address. `docker` is the address of the engine.
     async fn take(
         self,
         backend: &impl Backend,
-        wanted: Option<IpAddr>,
+        wanted: Wanted<'_>,
         docker: &str,
     ) -> Result<IpNetwork, Refusal> {
         let (subnet, range, docker) = match self {
@@ -152,12 +159,12 @@ impl Pool {
             Self::V6(range) => (range.range(), range.range(), ""),
         };
         let addr = match wanted {
-            Some(ip) => {
+            Wanted::Exact(ip) => {
                 let last = self.to_docker(subnet.range().end - 1).unwrap_or(self.subnet());
                 let addr = self.to_allocator(ip).ok_or(Refusal::Beyond(ip, last.ip()))?;
                 backend.claim(Cidr { addr, ..subnet }).await.map(|()| addr)?
             }
-            None => backend.allocate(range, docker).await?.addr,
+            Wanted::AnyBut(excluded) => backend.allocate(range, excluded.clone(), docker).await?.addr,
         };
         self.to_docker(addr)
             .ok_or_else(|| Refusal::Pool(self.to_string()))
@@ -185,11 +192,14 @@ impl<B: Backend> Plugin<B> {
             return pool.to_docker(ip.into()).ok_or(Refusal::Outside(ip.into()));
         }
         let resolved = self.resolve(pool).await?;
-        let reserved = self.reserved(pool);
         let Some(ip) = wanted else {
-            return self.allocate(resolved, &reserved).await;
+            let networks = self.networks.with_pool(pool).into_values();
+            let excluded = networks
+                .flat_map(|known| &known.reserved | &known.static_addresses)
+                .collect();
+            return self.allocate(resolved, &excluded).await;
         };
-        if reserved.contains(&ip) || !self.promised.add(ip) {
+        if self.reserved(pool).contains(&ip) || !self.promised.add(ip) {
             return Err(Refusal::InUse(ip));
         }
         let claimed = self.claim(resolved, ip).await;
@@ -238,23 +248,19 @@ impl<B: Backend> Plugin<B> {
         {
             return Err(Refusal::InUse(ip));
         }
-        pool.take(&self.backend, Some(ip), &self.docker).await
+        pool.take(&self.backend, Wanted::Exact(ip), &self.docker).await
     }
 
-    async fn allocate(&self, pool: Pool, reserved: &BTreeSet<IpAddr>) -> Result<IpNetwork, Refusal> {
-        let mut skipped = Vec::new();
-        let taken = loop {
-            match pool.take(&self.backend, None, &self.docker).await {
-                Ok(address) if reserved.contains(&address.ip()) => skipped.push(address.ip()),
-                // The allocator doesn't know that another request is about to claim this one.
-                Ok(address) if !self.promised.add(address.ip()) => {}
-                taken => break taken,
+    async fn allocate(&self, pool: Pool, excluded: &BTreeSet<Address>) -> Result<IpNetwork, Refusal> {
+        loop {
+            let address = pool
+                .take(&self.backend, Wanted::AnyBut(excluded), &self.docker)
+                .await?;
+            // The allocator doesn't know that another request is about to claim this one.
+            if self.promised.add(address.ip()) {
+                return Ok(address);
             }
-        };
-        for ip in skipped {
-            pool.release(&self.backend, ip).await?;
         }
-        taken
     }
 
     /// Handles `ReleaseAddress`.

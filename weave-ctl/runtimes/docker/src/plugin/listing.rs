@@ -66,7 +66,7 @@ fn is_automatic(config: &Value, info: &Value) -> bool {
         return false;
     }
     let is_from = |base: Option<Cidr>, size: Option<u64>| {
-        size == Some(u64::from(subnet.prefix_len)) && base.is_some_and(|base| Cidr::includes(base, subnet))
+        size == Some(u64::from(subnet.prefix_len)) && base.is_some_and(|base| base.includes(subnet))
     };
     match info["DefaultAddressPools"].as_array() {
         Some(pools) if !pools.is_empty() => pools
@@ -129,8 +129,7 @@ impl Listed {
             ),
             internal: self.internal,
             multicast: multicast.unwrap_or_default(),
-            outbound: options::Outbound::read(|name| self.options.as_ref()?.get(name).map(String::as_str)),
-            ..Known::default()
+            ..Known::with_options(|name| self.options.as_ref()?.get(name).map(String::as_str))
         };
         for config in self.configs() {
             let text = |key: &str| config[key].as_str().unwrap_or_default();

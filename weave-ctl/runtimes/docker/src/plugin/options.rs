@@ -25,6 +25,9 @@ pub(crate) const MULTICAST: &str = "works.weave.multicast";
 const MTU: &str = "com.docker.network.driver.mtu";
 /// Option that asks for IPv6 on outbound traffic and published ports.
 pub const OUTBOUND_IPV6: &str = "works.weave.outbound-ipv6";
+/// Option with the addresses that only a container which asks for them gets, separated by commas. Hosts allocate from all over
+/// a subnet, unlike a bridge, whose users count on it to begin at the start.
+pub const STATIC_ADDRESSES: &str = "works.weave.static-addresses";
 /// Key under which Docker passes the options of `docker network create`.
 const GENERIC: &str = "com.docker.network.generic";
 /// IPAM option with the name of a named network.
@@ -66,6 +69,9 @@ pub(super) struct Known {
     pub(super) gateway: Option<Address>,
     /// Gateway and auxiliary addresses.
     pub(super) reserved: BTreeSet<Address>,
+    /// Option [`STATIC_ADDRESSES`].
+    #[serde(default)]
+    pub(super) static_addresses: BTreeSet<Address>,
     /// Subnet of the named network, once this host has held it.
     pub(super) held: Option<Cidr>,
     /// Time of `CreateNetwork`, if this process has answered it.
@@ -84,7 +90,7 @@ pub(super) struct Outbound {
 
 impl Outbound {
     /// Reads the options with a function that returns one by its name.
-    pub(super) fn read<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
+    fn read<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
         Self {
             // To Docker, 0 means the default.
             mtu: option(MTU)
@@ -93,14 +99,24 @@ impl Outbound {
             ipv6: option(OUTBOUND_IPV6).and_then(boolean) == Some(true),
         }
     }
-
-    /// Reads the options of a `CreateNetwork` request.
-    pub(super) fn of_request(request: &Request) -> Self {
-        Self::read(|name| request.option(GENERIC)?.get(name)?.as_str())
-    }
 }
 
 impl Known {
+    /// Returns a network with the driver options that a function returns by their names.
+    pub(super) fn with_options<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let listed = option(STATIC_ADDRESSES).unwrap_or_default().split(',');
+        Self {
+            static_addresses: listed.map(str::trim).filter_map(address).collect(),
+            outbound: Outbound::read(option),
+            ..Self::default()
+        }
+    }
+
+    /// As [`Self::with_options`], for a `CreateNetwork` request.
+    pub(super) fn of_request(request: &Request) -> Self {
+        Self::with_options(|name| request.option(GENERIC)?.get(name)?.as_str())
+    }
+
     /// Returns whether the network needs IPv6 on `docker_gwbridge`.
     pub(super) fn needs_outbound_ipv6(&self) -> bool {
         self.outbound.ipv6 && !self.internal
@@ -311,7 +327,7 @@ pub(crate) fn multicast_of_options<'a>(
     for (name, value) in options {
         match name {
             MULTICAST => multicast = Some(boolean(&value).ok_or(InvalidOption { value })?),
-            MTU | OUTBOUND_IPV6 => {}
+            MTU | OUTBOUND_IPV6 | STATIC_ADDRESSES => {}
             _ => tracing::warn!(option = name, "ignoring an unknown option of a Docker network"),
         }
     }

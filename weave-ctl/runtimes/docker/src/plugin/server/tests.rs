@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use axum::body::Body;
@@ -55,7 +56,7 @@ impl Backend for RecordingBackend {
         Ok(())
     }
 
-    async fn allocate(&self, range: Cidr, _: &str) -> Result<Cidr, Refusal> {
+    async fn allocate(&self, range: Cidr, _: BTreeSet<Address>, _: &str) -> Result<Cidr, Refusal> {
         self.record(format!("allocate {range}"));
         Ok(range)
     }
@@ -274,7 +275,7 @@ async fn invalid_requests_are_refused() {
 #[tokio::test]
 async fn without_a_pool_a_network_needs_a_subnet() {
     let (status, text) = send_request(&mesh(), "/IpamDriver.RequestPool", r#"{"Pool":""}"#).await;
-    assert!(status == 500 && text.contains("ipalloc-default-subnet"), "{text}");
+    assert!(status == 500 && text.contains("needs host keys"), "{text}");
 }
 
 #[tokio::test]
