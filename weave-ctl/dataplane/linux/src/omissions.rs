@@ -16,9 +16,9 @@ static OMISSIONS: Mutex<Omissions> = Mutex::new(BTreeMap::new());
 /// Something that weave does for a container. The module that provides it defines it as a constant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Function {
-    /// What happens without it.
+    /// Consequence of its absence.
     pub effect: &'static str,
-    /// What the user can do.
+    /// Remedy, for the user.
     pub advice: &'static str,
 }
 

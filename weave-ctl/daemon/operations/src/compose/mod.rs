@@ -233,10 +233,14 @@ async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
     let Some(ipam) = &report.ipam else {
         bail!("Named networks need address allocation. Set the option ipalloc-range on every host.");
     };
-    if report.network_pool().is_none() {
+    let Some((pool, _)) = report.network_pool() else {
         bail!(
             "This cluster needs host keys for named networks. docs/reference/hosts.md describes the switch."
         );
+    };
+    let mut space = network::Networks::new(Some(pool), None, Vec::new());
+    if report.cluster.as_ref().is_some_and(|cluster| cluster.locked) {
+        space = space.with_external(ipam.range.parse().map_err(Failure::error)?);
     }
     let mut subnets = vec![(
         network::DEFAULT.to_owned(),
@@ -246,6 +250,7 @@ async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
     let host = Host {
         driver: driver.clone(),
         subnets,
+        space,
         docker_networks: docker_networks().await?,
     };
     Ok((report, host))

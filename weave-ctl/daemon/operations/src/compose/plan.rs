@@ -22,6 +22,8 @@ pub(super) struct Host {
     pub driver: String,
     /// Names and subnets of the cluster's networks, including the default network.
     pub subnets: Vec<(String, Cidr)>,
+    /// Empty table, which tells the subnets that a network can have.
+    pub space: network::Networks,
     /// Drivers of the engine's networks, by name.
     pub docker_networks: BTreeMap<String, String>,
 }
@@ -218,6 +220,12 @@ fn check_subnets(name: &str, entries: &[Value], host: &Host) -> Outcome {
     if let Some((other, taken)) = others.find(|(_, taken)| taken.range().overlaps(subnet.range())) {
         bail!(
             "its subnet {subnet} overlaps {taken} of the network {other}. Choose another subnet, or remove it."
+        );
+    }
+    // The plugin would make it a part of the default network.
+    if !host.space.admits(subnet) {
+        bail!(
+            "its subnet {subnet} is reserved, or needs host keys (docs/reference/networks.md). Choose another subnet, or remove it."
         );
     }
     Ok(())

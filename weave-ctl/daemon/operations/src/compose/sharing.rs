@@ -8,7 +8,7 @@ use super::project::{Project, Service, Services, join};
 #[derive(Debug)]
 pub(super) struct Tie {
     pub services: [String; 2],
-    /// What they share, for messages.
+    /// The shared resource, for messages.
     pub shared: String,
     pub is_volume: bool,
 }

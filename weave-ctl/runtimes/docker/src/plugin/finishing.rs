@@ -96,7 +96,7 @@ pub(crate) struct Finisher {
     docker: String,
     /// Name of Docker's default bridge.
     docker_bridge: String,
-    /// By the endpoint's ID.
+    /// Endpoints that wait, by ID.
     pending: Mutex<BTreeMap<String, Pending>>,
     /// Held while `docker_gwbridge` may be replaced.
     replacing: Mutex<()>,

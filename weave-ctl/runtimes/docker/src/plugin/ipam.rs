@@ -194,9 +194,17 @@ impl<B: Backend> Plugin<B> {
         let resolved = self.resolve(pool).await?;
         let Some(ip) = wanted else {
             let networks = self.networks.with_pool(pool).into_values();
-            let excluded = networks
+            let mut excluded: BTreeSet<Address> = networks
                 .flat_map(|known| &known.reserved | &known.static_addresses)
                 .collect();
+            // On a bridge this is the host's address, which projects with a subnet of their own tend to trust.
+            let table = self.backend.networks();
+            if let Pool::V4(subnet, _) = pool
+                && table.admits(subnet)
+                && !table.is_in_pool(subnet)
+            {
+                excluded.insert(subnet.host_range().start);
+            }
             return self.allocate(resolved, &excluded).await;
         };
         if self.reserved(pool).contains(&ip) || !self.promised.add(ip) {
