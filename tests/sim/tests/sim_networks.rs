@@ -444,6 +444,12 @@ fn an_external_subnet_exists_only_for_the_hosts_that_accept_it() {
     cluster.ask(2, Request::Hold(spec, Holder::User, vec![route]));
     assert!(cluster.refusals().contains("172.22.0.0/16 through vpn0"));
 
+    cluster.create(0, "mail", Some(EXTERNAL));
+    cluster.succeed();
+    cluster.remove(0, "mail");
+    assert!(cluster.refusals().contains("host1 has containers"));
+    assert_eq!(cluster.senders(0, EXTERNAL), [].into());
+
     // The admin is needed only to create the network.
     cluster.0.crash(0);
     cluster.create(2, "mail", Some(EXTERNAL));

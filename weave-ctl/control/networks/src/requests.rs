@@ -206,7 +206,13 @@ impl Pending {
                 holds.release(&holder, |_| true);
                 Ok(Step::Done(None))
             }
-            Request::Remove(name) => self.remove(now, view, name),
+            Request::Remove(name) => {
+                // No other host's use may keep this one from withdrawing its acceptance of an external subnet.
+                holds.release(&Holder::User, |network| {
+                    network.name == name && view.table.is_external(network.subnet)
+                });
+                self.remove(now, view, name)
+            }
             Request::Hold(spec, holder, routes) => {
                 let Some(definition) = holds
                     .pinned(&spec, &holder)
