@@ -70,8 +70,9 @@ fn identify_remote(scratch: &mut Scratch) {
     } else {
         // A reassembled packet of a neighbour can look like the host's in all but its address.
         scratch.is_trusted &= owner == AddressIdentity::HOST;
-        // Nothing keeps a neighbour that is not attached from using an address of the weave network.
-        !is_egress && owner > AddressIdentity::HOST && owner < AddressIdentity::SECONDARY
+        // Nothing keeps a neighbour that is not attached from using an address of the weave network. And a packet that leaves
+        // here reaches whatever has that address outside.
+        owner > AddressIdentity::HOST && owner < AddressIdentity::SECONDARY
     };
     if scratch.packet.kind == Kind::Unreadable || is_false {
         scratch.remote = AddressIdentity {

@@ -13,7 +13,7 @@ use weave_tests::policy::{apply, network_policy};
 use weave_tests::process::{LIMIT, signal, wait_for};
 
 use super::ask_everywhere;
-use crate::policy::outside::{OTHER, Site, check_closed, plan, reach};
+use crate::policy::outside::{OTHER, PRIVATE, Site, check_closed, plan, reach};
 
 const LABEL: &str = "--label=weave.egress=example.org:443,*.example.com:443";
 
@@ -226,5 +226,25 @@ fn a_sandbox_that_is_started_again_without_weave_is_cut_off() {
         engine.sh("docker kill box; docker start box")?;
         site.wait_printed("doctor", &["weave.egress of box has no effect"])?;
         site.wait_connects("box", &other)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_entry_for_a_container_does_not_open_its_address_outside() {
+    plan(1).test("pol-twin", |lab| {
+        let site = Site::start(lab)?;
+        let engine = &site.engine;
+        // The outside has this address too.
+        let twin = format!("{PRIVATE}:80");
+        engine
+            .weave(&["network", "create", "own", "--subnet=192.168.77.0/24"])?
+            .ok()?;
+        let _db = site.run("db", &format!("--net=own --ip={PRIVATE}"))?;
+        let sandbox = site.run("box", "--net=own --label=weave.egress=db:80,example.org:80")?;
+        site.wait_connects("box", "db:80")?;
+        engine.sh("docker network connect weave box; docker network disconnect own box")?;
+        site.wait_connects("box", "example.org:80")?;
+        check_closed(&sandbox.netns, &[&twin])
     });
 }

@@ -38,6 +38,7 @@ use weave_policy::kubernetes::Cluster;
 use weave_policy::records::{Endpoint, Records};
 use weave_policy::world::{Exemption, LocalPort, World};
 use weave_types::Now;
+use weave_types::address::IpNetwork;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
@@ -694,6 +695,11 @@ impl Policy {
         world.host.clone_from(&self.host_addresses);
         world.exempt.clone_from(&self.exemptions);
         world.ipv6 = self.members.ipv6();
+        let managed = context.allocator.into_iter().flat_map(Allocator::managed);
+        world.subnets = managed.map(Into::into).collect();
+        world
+            .subnets
+            .extend(world.ipv6.map(|range| IpNetwork::V6(range.prefix())));
         world.documents.extend(self.published().cloned());
         let settled = cluster.fill(&mut world);
         // A node tells of a new pod before the API server does. It cannot contradict the API server.

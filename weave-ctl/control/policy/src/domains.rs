@@ -254,6 +254,23 @@ impl World {
         resolution.is_local || is_public(resolution.address) && !remote.is_host && remote.workload.is_none()
     }
 
+    /// As [`Self::accepts`], at the port with this interface index. Through Docker's own interfaces, an address of weave's networks
+    /// leads to a stranger.
+    #[must_use]
+    pub fn accepts_at(&self, ifindex: u32, resolution: &Resolution) -> bool {
+        let is_secondary = self
+            .ports
+            .get(&ifindex)
+            .is_some_and(|port| port.secondary.is_some());
+        let is_on_weave = resolution.is_local
+            && !self.host.contains(&resolution.address)
+            && self
+                .subnets
+                .iter()
+                .any(|subnet| subnet.contains(resolution.address));
+        self.accepts(resolution) && !(is_secondary && is_on_weave)
+    }
+
     /// Returns advice if a rule of the container at `own` has the name of a resolution, but does not apply to its address.
     #[must_use]
     pub fn private_address_hint(&self, own: IpAddr, resolution: &Resolution, port: Port) -> Option<String> {

@@ -44,6 +44,8 @@ pub struct World {
     /// Published ports of other hosts, by address and port there, each with a weave address and the port of its container.
     /// Empty unless [`Self::has_admin_denials`].
     pub published_elsewhere: BTreeMap<(IpAddr, Port), Vec<(IpAddr, Port)>>,
+    /// Allocation range, and the subnets of this host's networks outside it.
+    pub subnets: Vec<IpNetwork>,
     /// Addresses of this host.
     pub host: BTreeSet<IpAddr>,
     /// Addresses of this host at which something needs no egress rule.

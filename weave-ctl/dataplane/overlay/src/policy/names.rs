@@ -181,7 +181,7 @@ impl Names {
         let now = monotonic_s();
         let expires_s = now + ttl.as_secs().min(MAX_TTL_S) as u32 + GRACE_S;
         let mut size = self.size(ifindex, ALL_ADDRESSES);
-        for one in resolved.iter().filter(|one| world.accepts(one)) {
+        for one in resolved.iter().filter(|one| world.accepts_at(ifindex, one)) {
             if size >= MAX_NAMES_PER_PORT {
                 break;
             }
@@ -275,7 +275,7 @@ impl Names {
             // A name can arrive before the labels of its container.
             let is_current = world.ports.contains_key(&key.ifindex)
                 && [0, owner].contains(&entry.owner)
-                && world.accepts(&resolution(&key, &entry));
+                && world.accepts_at(key.ifindex, &resolution(&key, &entry));
             self.names
                 .set((key, bits), is_current.then_some(ResolvedName { owner, ..entry }))?;
             addresses.entry(key.ifindex).or_default().insert(ip_of(&key));
