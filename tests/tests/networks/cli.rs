@@ -190,12 +190,16 @@ fn members_get_automatic_and_given_subnets_outside_a_full_range() {
         wait_text(right, "network ls", &["shop"])?;
         let (web, _) = attach(left, "web", &["shop", "mail"])?;
         let (_cart, cart) = attach(right, "cart", &["shop"])?;
-        let (_db, db) = attach(right, "db", &["mail"])?;
+        let (server, db) = attach(right, "db", &["mail"])?;
+        right
+            .weave(&["dns-add", &server.id(), "-h", "imap.weave.local"])?
+            .ok()?;
         web.wait_ping(cart)?;
         web.wait_ping(db)?;
 
         // The admin uses neither network.
         wait_text(admin, "ls mail", &[&format!("h3 running {db} mail")])?;
+        wait_text(admin, "status dns", &["imap"])?;
         wait_text(admin, "ping web db", &["OK"])?;
         wait_text(admin, "policy check web db:80", &["allowed:"])?;
         wait_text(admin, "policy check cart db:80", &["denied:", "share no network"])?;

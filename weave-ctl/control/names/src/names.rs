@@ -198,8 +198,13 @@ impl Names {
 
     /// Returns the entries that count in storage order, with tombstones, but without those that describe IPv6 addresses.
     pub fn names(&self) -> impl Iterator<Item = (&Id, State)> {
+        self.names_including(|_| false)
+    }
+
+    /// As [`Self::names`], and the entries that don't count here but are wanted.
+    pub fn names_including(&self, is_wanted: impl Fn(&Id) -> bool) -> impl Iterator<Item = (&Id, State)> {
         self.entries()
-            .filter(|(id, _)| !is_internal(id) && self.counts(id))
+            .filter(move |(id, _)| !is_internal(id) && (self.counts(id) || is_wanted(id)))
     }
 
     /// Returns all entries in storage order, tombstones included.

@@ -346,7 +346,18 @@ impl Sources<'_> {
             return Some(dns);
         }
         let containers = gossip.parts.policy.container_names();
-        for (id, state) in names.names() {
+        // This host doesn't answer with these, but `compose setup` must see where services run before it joins their networks.
+        let networks = gossip.networks();
+        let is_on_unjoined = |id: &Id| {
+            let entry = id
+                .tags()
+                .network
+                .and_then(|network| networks.named(network.name.as_str()));
+            entry.is_some_and(|entry| {
+                !networks.applies(entry) && entry.users.iter().any(|user| user.peer == id.origin())
+            })
+        };
+        for (id, state) in names.names_including(is_on_unjoined) {
             let container = containers.get(&(id.origin(), id.ip()));
             dns.entries.push(weave_api_types::DnsEntry {
                 hostname: id.hostname().to_owned(),
