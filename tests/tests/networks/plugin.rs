@@ -91,6 +91,7 @@ fn docker_networks_are_named_networks() {
         // Docker would have given this subnet to its gateway bridge.
         one.weave(&["network", "create", "--subnet=172.18.0.0/16", "usual"])?
             .ok()?;
+        one.weave(&["network", "rm", "usual"])?.ok()?;
         let routes = two.host().sh("docker exec db ip route")?;
         ensure!(
             routes.contains("224.0.0.0/4") && !routes.contains("default"),
