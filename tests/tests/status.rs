@@ -272,10 +272,12 @@ fn check_text_against_report(first: &Host, second: &Host) -> Result<()> {
     let remote = connections.split_whitespace().nth(1);
     let expected = SocketAddr::new(first.address(), 6783).to_string();
     ensure!(remote == Some(expected.as_str()), "{connections}");
-    // The admin has all addresses until the first request for one.
-    let owners = page("ipam")?;
-    ensure!(owners.lines().count() == 1 && owners.contains("(h1)"), "{owners}");
-    Ok(())
+    wait_for("the admin's addresses and the member's reserve", LIMIT, || {
+        let owners = page("ipam")?;
+        let has_both = owners.contains("(h1)") && owners.contains("(h2)");
+        ensure!(owners.lines().count() == 2 && has_both, "{owners}");
+        Ok(Some(()))
+    })
 }
 
 #[test]
