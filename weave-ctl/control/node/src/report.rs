@@ -353,9 +353,15 @@ impl Sources<'_> {
                 .tags()
                 .network
                 .and_then(|network| networks.named(network.name.as_str()));
-            entry.is_some_and(|entry| {
-                !networks.applies(entry) && entry.users.iter().any(|user| user.peer == id.origin())
-            })
+            let host = self
+                .authority
+                .as_ref()
+                .and_then(|all| all.members.get(id.origin()));
+            let may_run = |project| host.is_some_and(|host| host.may_run(project));
+            id.scope().project().is_none_or(may_run)
+                && entry.is_some_and(|entry| {
+                    !networks.applies(entry) && entry.users.iter().any(|user| user.peer == id.origin())
+                })
         };
         for (id, state) in names.names_including(is_on_unjoined) {
             let container = containers.get(&(id.origin(), id.ip()));

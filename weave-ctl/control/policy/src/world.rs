@@ -243,10 +243,16 @@ impl World {
 
     /// Makes the [`Self::unjoined`] containers known by their addresses, for commands that are about the whole cluster.
     pub fn include_unjoined(&mut self) {
-        for (address, holder) in std::mem::take(&mut self.unjoined) {
-            if self.workload(address).is_none() {
-                self.holders.insert(address, holder);
-            }
+        let mut unjoined = std::mem::take(&mut self.unjoined);
+        unjoined.retain(|address, _| self.workload(*address).is_none());
+        self.holders.extend(unjoined.clone());
+        self.unjoined = unjoined;
+    }
+
+    /// Undoes [`Self::include_unjoined`] for the selected addresses. In this host's packets, they are those of outside machines.
+    pub fn exclude_unjoined(&mut self, is_selected: impl Fn(IpAddr) -> bool) {
+        for address in self.unjoined.keys().filter(|address| is_selected(**address)) {
+            self.holders.remove(address);
         }
     }
 

@@ -270,6 +270,12 @@ impl Networks {
         self.pool.is_some_and(|pool| pool.includes(subnet))
     }
 
+    /// Returns whether a subnet is *custom*: external and outside the pool, so that only a user can have chosen it.
+    #[must_use]
+    pub fn is_custom(&self, subnet: Cidr) -> bool {
+        self.is_external(subnet) && !self.is_in_pool(subnet)
+    }
+
     /// Returns whether a named network can have these addresses, as long as no other one has them.
     #[must_use]
     pub fn admits(&self, subnet: Cidr) -> bool {
@@ -306,6 +312,11 @@ impl Networks {
     pub fn external(&self) -> impl Iterator<Item = &Entry> {
         self.in_force()
             .filter(|entry| self.is_external(entry.network.subnet))
+    }
+
+    /// Returns the external networks that only other hosts use, ascending.
+    pub fn unjoined(&self) -> impl Iterator<Item = &Entry> {
+        self.disjoint().filter(|entry| !self.applies(entry))
     }
 
     /// Returns whether this host has to keep a network apart from all other addresses.

@@ -307,6 +307,7 @@ fn with_ended(
     all: &[Counted],
     queries: &[Queries],
 ) -> World {
+    world.exclude_unjoined(|_| true);
     let mut ports = BTreeSet::from_iter(all.iter().map(|counted| counted.key.ifindex));
     let primaries = Vec::from_iter(
         ports

@@ -26,7 +26,10 @@ impl Inspector {
     pub async fn check(&self, request: CheckConnection) -> Result<ConnectionVerdict, RequestError> {
         let mut warnings = self.0.node.policies_enforced().await?;
         self.0.host.settle().await?;
-        let view = self.0.node.policy_view().await?;
+        let mut view = self.0.node.policy_view().await?;
+        // Only the source's host knows whether such an address means a container.
+        view.world
+            .exclude_unjoined(|address| request.to.parse() == Ok(address));
         let outcome = match self.question_for_sender(&view, &request) {
             Some(question) => Some(self.run_probe(question).await?),
             None => None,
@@ -78,6 +81,7 @@ impl Inspector {
         mut world: World,
         request: CheckConnection,
     ) -> Result<ConnectionVerdict, RequestError> {
+        world.exclude_unjoined(|address| request.to.parse() == Ok(address));
         let port = Port::from(request.port);
         let sources = explain::addresses(&world, &request.from).map_err(RequestError::bad)?;
         let source = *sources
