@@ -483,6 +483,34 @@ fn the_last_member_of_a_migrated_cluster_uses_old_networks_and_creates_new_ones(
 }
 
 #[test]
+fn a_custom_subnet_returns_without_the_admin() {
+    let mut cluster = Cluster::migrated(1, 3);
+    for _ in 0..2 {
+        for member in [1, 2] {
+            cluster.create(member, "mail", Some(EXTERNAL));
+        }
+        cluster.succeed();
+        for member in [1, 2] {
+            cluster.attach(member, "mail");
+            cluster.succeed();
+            cluster.detach(member, "mail");
+        }
+        assert_eq!(cluster.conflicts(), []);
+        for member in [1, 2] {
+            cluster.remove(member, "mail");
+            cluster.refusals();
+        }
+        // Other unused blocks return within this time.
+        cluster.0.run(150);
+        assert_eq!(cluster.agree(), []);
+        if cluster.0.running_nodes().contains(&0) {
+            cluster.0.crash(0);
+            cluster.0.run(60);
+        }
+    }
+}
+
+#[test]
 fn external_networks_never_mix_or_double_an_address_in_partitions_and_crashes() {
     const SUBNETS: [&str; 4] = [EXTERNAL, "172.22.1.128/25", "172.22.0.0/16", "192.168.7.0/26"];
     for seed in 0..6 {

@@ -30,6 +30,10 @@ const MAX_DELAY: Duration = Duration::from_secs(300);
 /// Interval at which unused blocks are returned.
 const RETURN_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Number of unused blocks in custom subnets that a permanent host keeps. With them, a project that was taken down gets its
+/// subnet and its static addresses back while no admin is reachable.
+const MAX_KEPT_BLOCKS: usize = 128;
+
 /// Space that a host keeps besides a reserve in the subnets of its addresses.
 #[derive(Debug, Default)]
 pub struct Needs {
@@ -251,8 +255,17 @@ impl Allocator {
         let us = self.config.name;
         let ours = self.ring.spans().filter(|(_, entry)| entry.peer == us);
         let ours = Vec::from_iter(ours.map(|(block, _)| block));
+        let mut allowance = if self.is_ephemeral() { 0 } else { MAX_KEPT_BLOCKS };
         for block in ours {
             if kept.is_some_and(|kept| kept.overlaps(block)) || !self.is_surplus(block, subnets) {
+                continue;
+            }
+            let first = Cidr {
+                addr: block.start,
+                prefix_len: 32,
+            };
+            if allowance > 0 && self.networks.is_custom(first) {
+                allowance -= 1;
                 continue;
             }
             if let Some(receiver) = self

@@ -242,9 +242,15 @@ impl Allocator {
         out: &mut dyn ChannelContext,
         request: RequestId,
         id: &str,
-        (subnet, preference): (Cidr, Preference),
+        (subnet, mut preference): (Cidr, Preference),
         kind: OwnerKind,
     ) {
+        // On a bridge this is the host's address, which projects with a subnet of their own tend to trust.
+        if let Some(network) = self.networks.at(subnet.ip()).map(|entry| entry.network.subnet)
+            && self.networks.is_custom(network)
+        {
+            preference.excluded.insert(network.host_range().start);
+        }
         if self.admit(request) {
             let allocate = Allocate {
                 request,

@@ -71,7 +71,7 @@ impl Arbiter {
         if let Some(grant) = self.grants.iter().find(|grant| has_name(grant)) {
             return Verdict::Use(grant.definition.clone());
         }
-        if view.arbiter(network.subnet) != Some(view.own) || self.grants.len() >= MAX_NETWORKS {
+        if !view.arbiters(network.subnet).contains(&view.own) || self.grants.len() >= MAX_NETWORKS {
             return Verdict::Retry;
         }
         let overlaps = |grant: &Grant| {

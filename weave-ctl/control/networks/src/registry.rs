@@ -120,6 +120,16 @@ impl View<'_> {
         }
     }
 
+    /// Returns the hosts that may decide about a subnet, the preferred one first. A user can't fall back on another subnet
+    /// than a custom one, so there each owner of addresses stands in for the arbiter.
+    pub(crate) fn arbiters(&self, subnet: Cidr) -> Vec<PeerName> {
+        let mut all = Vec::from_iter(self.arbiter(subnet));
+        if !all.is_empty() && self.table.is_custom(subnet) {
+            all.extend(self.owners(subnet));
+        }
+        all
+    }
+
     /// Returns a network whose subnet overlaps this one.
     pub(crate) fn overlapping(&self, subnet: Cidr) -> Option<&Network> {
         let mut networks = self.table.all().iter().map(|entry| &entry.network);

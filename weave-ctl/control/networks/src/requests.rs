@@ -281,11 +281,13 @@ impl Pending {
             Some(subnet) if self.search.refused.contains(&subnet) => {
                 return Err(NetworkError::Occupied(subnet));
             }
-            Some(subnet) if view.owners(subnet).all(responds) => subnet,
+            Some(subnet) if view.table.is_custom(subnet) || view.owners(subnet).all(responds) => subnet,
             Some(subnet) => return Err(NetworkError::Unconfirmed(subnet)),
             None => self.search.choose(view, pool, responds, &spec.name, routes)?,
         };
-        let arbiter = view.arbiter(subnet).ok_or(NetworkError::NoRing)?;
+        view.arbiter(subnet).ok_or(NetworkError::NoRing)?;
+        let arbiter = view.arbiters(subnet).into_iter().find(|host| responds(*host));
+        let arbiter = arbiter.ok_or(NetworkError::Unconfirmed(subnet))?;
         let network = Network {
             name: spec.name.clone(),
             subnet,
@@ -400,8 +402,14 @@ fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), Ne
 /// Checks that an external subnet hides no destination of this host. The allocation range was checked at the launch.
 fn check_routes(view: &View<'_>, subnet: Cidr, routes: &[Route]) -> Result<(), NetworkError> {
     // VPNs write their default route as two halves.
-    let mut specific = routes.iter().filter(|route| route.destination.prefix_len >= 8);
-    match specific.find(|route| route.destination.overlaps(subnet)) {
+    let specific = routes.iter().filter(|route| route.destination.prefix_len >= 8);
+    // weave's own route, which keeps Docker out of the subnet, may briefly outlast the previous network.
+    let reservation = Cidr {
+        prefix_len: 32,
+        ..subnet
+    };
+    let mut foreign = specific.filter(|route| route.destination != reservation);
+    match foreign.find(|route| route.destination.overlaps(subnet)) {
         Some(route) if view.table.is_external(subnet) => {
             let route = route.clone();
             Err(NetworkError::Routed { subnet, route })
@@ -420,8 +428,7 @@ fn check_accepted(view: &View<'_>, spec: &NetworkSpec, network: &Network) -> Res
             .is_some_and(|limits| limits.is_admin(user.peer))
     };
     let has_admin = entries.flat_map(|entry| &entry.users).any(is_admin);
-    let is_arbitrary = view.table.is_external(network.subnet) && !view.table.is_in_pool(network.subnet);
-    if is_arbitrary && spec.subnet.is_none() && !has_admin {
+    if view.table.is_custom(network.subnet) && spec.subnet.is_none() && !has_admin {
         return Err(NetworkError::NotAccepted(network.clone()));
     }
     Ok(())

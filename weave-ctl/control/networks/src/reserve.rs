@@ -31,7 +31,7 @@ pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Alloc
         .len()
         .max(1) as u64;
     let is_keeper = |subnet: Cidr, keepers: u64| {
-        // A subnet outside the pool can be created again only while all hosts with addresses in it respond.
+        // A static address in a custom subnet needs its owner, which should be a host of that network.
         pool.0.includes(subnet)
             && !allocator.is_ephemeral()
             && mix(view.own.as_u64() ^ u64::from(subnet.addr)) % hosts < keepers
