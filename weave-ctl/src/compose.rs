@@ -97,7 +97,8 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
             } else {
                 out(&format!("Removed {}.\n", removed.join(" and ")));
                 out(
-                    "Next: 'docker compose down'. After that, 'up' starts all services on this host, without weave.\n",
+                    "Next: 'docker compose down'. After that, 'up' starts all services on this host, without weave: policies and \
+                     the label weave.egress no longer restrict them.\n",
                 );
             }
         }

@@ -98,6 +98,15 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
         )?;
         ensure!(two.sh("docker ps --all --format '{{.Names}}'")?.trim() == "shop-web-1");
 
+        // Nor does a service start that the choice didn't know.
+        write_file(
+            two,
+            "shop",
+            "compose.yaml",
+            &FILE.replace("services:\n", "services:\n  cache: *box\n"),
+        )?;
+        expect(two, "! docker compose up -d", &["\"cache\" is new"])?;
+
         expect(one, "docker compose -p staging up -d", &[])?;
         wait_for("an internal network for each project name", LIMIT, || {
             let networks = two.host().report()?.networks;

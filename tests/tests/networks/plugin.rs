@@ -91,7 +91,15 @@ fn docker_networks_are_named_networks() {
         // Docker would have given this subnet to its gateway bridge.
         one.weave(&["network", "create", "--subnet=172.18.0.0/16", "usual"])?
             .ok()?;
+        let chosen =
+            || one.sh("docker network create later; docker network inspect later; docker network rm later");
+        wait_for("Docker to avoid the subnet", LIMIT, || {
+            Ok((!chosen()?.contains("172.18.")).then_some(()))
+        })?;
         one.weave(&["network", "rm", "usual"])?.ok()?;
+        wait_for("the end of the reservation", LIMIT, || {
+            Ok((!one.sh("ip route")?.contains("172.18.0.0 ")).then_some(()))
+        })?;
         let routes = two.host().sh("docker exec db ip route")?;
         ensure!(
             routes.contains("224.0.0.0/4") && !routes.contains("default"),

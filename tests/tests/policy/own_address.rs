@@ -91,7 +91,7 @@ fn a_container_on_a_named_network_has_one_address_and_keeps_its_rules() {
         let site = Site::start(lab)?;
         let engine = &site.engine;
         engine.sh(&format!(
-            "{CREATE} --opt com.docker.network.driver.mtu=1400 shop; {CREATE} back"
+            "{CREATE} --opt com.docker.network.driver.mtu=1400 --subnet=172.22.1.0/24 --ip-range=172.22.1.8/31 shop; {CREATE} back"
         ))?;
         let web = site.run("web", "--net=shop --publish=8080:80 --cap-add=NET_ADMIN")?;
         wait_own(&site, "shop")?;
@@ -105,7 +105,11 @@ fn a_container_on_a_named_network_has_one_address_and_keeps_its_rules() {
         );
         if major_version(&site)? >= 28 {
             check_first_process(&site)?;
+            engine.sh("docker rm --force first")?;
         }
+        let _on_host = netns::inside(engine.host().netns(), || Ok(TcpListener::bind("0.0.0.0:9001")?))?;
+        let gateway = "172.22.1.1:9001";
+        netns::inside(&web.netns, || Ok(TcpStream::connect_timeout(&gateway.parse()?, LIMIT)?))?;
 
         // Replies from one socket take two ways.
         engine.weave(&["service", "export", "8081", "web:80"])?.ok()?;
@@ -135,7 +139,7 @@ fn a_container_on_a_named_network_has_one_address_and_keeps_its_rules() {
 
         let sandbox = site.run("box", "--net=shop --label=weave.egress=example.org:443")?;
         let denied = format!("{OTHER}:443");
-        site.expect("box", &["example.org:443"], &[&denied])?;
+        site.expect("box", &["example.org:443"], &[&denied, gateway])?;
         engine.weave(&["stop"])?.ok()?;
         reach(&sandbox.netns, &format!("{SITE}:443"))?;
         engine.sh("docker network create side; docker network connect side box")?;
@@ -155,7 +159,7 @@ fn the_own_address_survives_a_live_restore_and_doctor_names_what_the_engine_prev
         };
         restart(&mut site)?;
         site.engine.sh(&format!("{CREATE} shop"))?;
-        let _web = site.run("web", "--net=shop --publish=8080:80")?;
+        let _web = site.run("web", "--net=shop --publish=8080:80 --publish=8081:81")?;
         site.wait_printed(
             "doctor",
             &["container-degraded", "for web,", "userland-proxy=false"],
@@ -173,6 +177,12 @@ fn the_own_address_survives_a_live_restore_and_doctor_names_what_the_engine_prev
             routes.contains("default") == (major_version(&site)? >= 27),
             "{routes}"
         );
+
+        if routes.contains("default") {
+            site.engine
+                .sh("docker exec --detach web busybox httpd -f -p 0.0.0.0:81")?;
+            site.wait_printed("doctor", &["for web, clients that connect over IPv6"])?;
+        }
 
         site.engine.sh("docker rm -f web")?;
         let findings = site.engine.weave(&["doctor"])?.stdout;

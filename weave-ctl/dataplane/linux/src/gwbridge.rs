@@ -136,18 +136,6 @@ impl Port {
         })
     }
 
-    /// Returns whether the bridge has an IPv6 subnet.
-    ///
-    /// # Errors
-    /// If the kernel refuses.
-    pub async fn has_ipv6(&self) -> Result<bool, NetError> {
-        let addresses = self
-            .host
-            .ipv6_addresses_in(None, self.link.master.unwrap_or_default())
-            .await?;
-        Ok(!addresses.is_empty())
-    }
-
     async fn filter_or_close(
         &self,
         mac: Mac,
@@ -180,6 +168,17 @@ impl Port {
             classic_bpf::filter(&self.link, TcDirection::Egress, PRIORITY, &received),
         ]
     }
+}
+
+/// Returns whether the bridge exists, and has an IPv6 subnet.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn has_ipv6(host: &Netlink) -> Result<bool, NetError> {
+    let Some(bridge) = host.find_link(NAME).await? else {
+        return Ok(false);
+    };
+    Ok(!host.ipv6_addresses_in(None, bridge.index).await?.is_empty())
 }
 
 fn pass() -> Program {

@@ -16,18 +16,21 @@ use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::address::{AddressAttribute, AddressScope, CacheInfo};
 use netlink_packet_route::link::LinkAttribute;
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState};
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
+use netlink_packet_route::route::{RouteScope, RouteType};
 use rtnetlink::LinkUnspec;
 pub use table::exists as has_table;
 use weave_types::address::IpNetwork;
 
 use crate::link::{Link, address_message};
 use crate::plugin_pair::Interface;
-use crate::{Mac, NetError, Netlink, Netns, underlay};
+use crate::{Mac, NetError, Netlink, Netns, routes, underlay};
 
-/// Alias of an exit: `docker 172.18.0.2/16 as 10.40.0.7`.
+/// Alias of an exit: `docker 172.18.0.2/16 as 172.22.1.7 via 172.22.1.1`, where the last part is optional.
 const ALIAS_PREFIX: &str = "docker ";
 const ALIAS_SEPARATOR: &str = " as ";
+const GATEWAY_SEPARATOR: &str = " via ";
+/// Number of gateways for which an alias, of at most 255 bytes, always has room.
+const MAX_GATEWAYS: usize = 7;
 
 /// Addresses on both sides of the translation, at most one of each family.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +39,8 @@ pub struct Translation {
     pub given: Vec<IpNetwork>,
     /// Weave addresses, which programs see.
     pub own: Vec<IpAddr>,
+    /// Gateways of the container's networks. As on a bridge, they lead to its own host.
+    gateways: Vec<IpAddr>,
 }
 
 impl Translation {
@@ -44,7 +49,9 @@ impl Translation {
     pub fn at(exit: &Link) -> Option<Self> {
         let alias = exit.alias.as_deref()?.strip_prefix(ALIAS_PREFIX)?;
         let (given, own) = alias.split_once(ALIAS_SEPARATOR)?;
+        let (own, gateways) = own.split_once(GATEWAY_SEPARATOR).unwrap_or((own, ""));
         Some(Self {
+            gateways: gateways.split(',').flat_map(str::parse).collect(),
             given: given.split(',').flat_map(str::parse).collect(),
             own: own.split(',').flat_map(str::parse).collect(),
         })
@@ -53,7 +60,13 @@ impl Translation {
     fn alias(&self) -> String {
         let given = Vec::from_iter(self.given.iter().map(ToString::to_string)).join(",");
         let own = Vec::from_iter(self.own.iter().map(ToString::to_string)).join(",");
-        format!("{ALIAS_PREFIX}{given}{ALIAS_SEPARATOR}{own}")
+        let gateways = Vec::from_iter(self.gateways.iter().map(ToString::to_string)).join(",");
+        let via = if gateways.is_empty() {
+            ""
+        } else {
+            GATEWAY_SEPARATOR
+        };
+        format!("{ALIAS_PREFIX}{given}{ALIAS_SEPARATOR}{own}{via}{gateways}")
     }
 
     /// Returns Docker's and the own address of each family that has both.
@@ -96,7 +109,7 @@ pub(crate) async fn given_addresses(
     Ok(translation.map_or(present, |translation| translation.given))
 }
 
-/// Makes the addresses of a weave interface those of the exit too. Idempotent.
+/// Makes the addresses of a weave interface those of the exit too, and leads the IPv4 `network_gateways` to the host. Idempotent.
 ///
 /// # Errors
 /// If the container has ended, or the kernel lacks NAT in nftables. The exit then keeps its addresses.
@@ -105,6 +118,7 @@ pub async fn apply(
     exit: &Link,
     gateway: Gateway,
     weave: &Interface,
+    network_gateways: &[IpAddr],
 ) -> Result<(), NetError> {
     let earlier = Translation::at(exit);
     let present = guest.all_addresses_in(None, exit.index).await?;
@@ -114,6 +128,7 @@ pub async fn apply(
             .map_or(&present, |earlier| &earlier.given)
             .clone(),
         own: weave.addresses.iter().map(IpNetwork::ip).collect(),
+        gateways: network_gateways.iter().copied().take(MAX_GATEWAYS).collect(),
     };
     wanted.given.dedup_by_key(|address| address.is_ipv4());
     wanted.own.dedup_by_key(|address| address.is_ipv4());
@@ -122,7 +137,7 @@ pub async fn apply(
     };
     let is_new = earlier.as_ref() != Some(&wanted);
     if is_new || !has_table(guest.ns()).await {
-        table::write(guest.ns(), exit.index, &wanted).await?;
+        table::write(guest.ns(), exit.index, gateway.address, &wanted).await?;
     }
     let mut changes = Vec::new();
     if is_new {
@@ -212,7 +227,7 @@ fn renewal(weave: &Interface, own: IpAddr) -> Vec<Message> {
 /// Returns the changes that let an exit work without Docker's address.
 fn substitutes(exit: &Link, given: IpNetwork, gateway: Gateway) -> [Message; 3] {
     // This route answers the host's ARP requests.
-    let mut local = direct_route(exit, given.ip().into());
+    let mut local = routes::direct(exit.index, given.ip().into());
     local.header.table = libc::RT_TABLE_LOCAL;
     local.header.kind = RouteType::Local;
     local.header.scope = RouteScope::Host;
@@ -226,23 +241,8 @@ fn substitutes(exit: &Link, given: IpNetwork, gateway: Gateway) -> [Message; 3] 
         NeighbourAttribute::LinkLayerAddress(gateway.mac.to_vec()),
     ];
     [
-        Message::NewRoute(direct_route(exit, given)),
+        Message::NewRoute(routes::direct(exit.index, given)),
         Message::NewRoute(local),
         Message::NewNeighbour(neighbour),
     ]
-}
-
-fn direct_route(exit: &Link, to: IpNetwork) -> RouteMessage {
-    let mut route = RouteMessage::default();
-    route.header.address_family = underlay::family(to.ip());
-    route.header.destination_prefix_length = to.prefix();
-    route.header.table = libc::RT_TABLE_MAIN;
-    route.header.protocol = RouteProtocol::Boot;
-    route.header.kind = RouteType::Unicast;
-    route.header.scope = RouteScope::Link;
-    route.attributes = vec![
-        RouteAttribute::Destination(to.network().into()),
-        RouteAttribute::Oif(exit.index),
-    ];
-    route
 }

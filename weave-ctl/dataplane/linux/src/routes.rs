@@ -97,6 +97,45 @@ pub async fn limit_default_mtu(nl: &Netlink, link: &Link, bytes: u32) -> Result<
     Ok(())
 }
 
+/// Keeps Docker from choosing a subnet for a new bridge, as it avoids those that overlap a direct route. The route leads through
+/// the interface with this index, and only to the subnet's network address, so the host loses no destination. Idempotent.
+///
+/// # Errors
+/// If the interface is down or gone.
+pub async fn reserve_subnet(nl: &Netlink, index: u32, subnet: IpNetwork) -> Result<(), NetError> {
+    let route = direct(index, subnet.network().into());
+    nl.create("reserve the subnet of a network", Message::NewRoute(route))
+        .await
+}
+
+/// Undoes [`reserve_subnet`]. Idempotent.
+///
+/// # Errors
+/// If the kernel refuses.
+pub async fn release_subnet(nl: &Netlink, index: u32, subnet: IpNetwork) -> Result<(), NetError> {
+    let route = direct(index, subnet.network().into());
+    let deleted = nl
+        .change("release the subnet of a network", Message::DelRoute(route))
+        .await;
+    crate::link::ignore_errno(deleted, libc::ESRCH)
+}
+
+/// Returns a route of the main table without a gateway, through the interface with this index.
+pub(crate) fn direct(index: u32, to: IpNetwork) -> RouteMessage {
+    let mut route = RouteMessage::default();
+    route.header.address_family = underlay::family(to.ip());
+    route.header.destination_prefix_length = to.prefix();
+    route.header.table = libc::RT_TABLE_MAIN;
+    route.header.protocol = RouteProtocol::Boot;
+    route.header.kind = RouteType::Unicast;
+    route.header.scope = RouteScope::Link;
+    route.attributes = vec![
+        RouteAttribute::Destination(to.network().into()),
+        RouteAttribute::Oif(index),
+    ];
+    route
+}
+
 /// Adds a route through an interface. An existing route is not an error.
 pub(crate) async fn add(nl: &Netlink, link: &Link, route: Route) -> Result<(), NetError> {
     add_to_table(nl, link, route, RouteHeader::RT_TABLE_MAIN.into()).await

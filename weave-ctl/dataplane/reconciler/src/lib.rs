@@ -16,6 +16,7 @@ mod driver;
 mod drops;
 mod esp;
 mod exposure;
+mod external;
 mod failures;
 mod fast_path;
 mod firewall;

@@ -29,6 +29,7 @@ use crate::devices::Devices;
 use crate::driver::NewTables;
 use crate::drops::DropHistory;
 use crate::esp::Esp;
+use crate::external::ExternalSubnets;
 use crate::failures::Failures;
 use crate::handle::Shared;
 use crate::overlays::Overlays;
@@ -104,6 +105,7 @@ pub(crate) struct Worker {
     ports: Ports,
     secondary: SecondaryPorts,
     routes: Routes,
+    external: ExternalSubnets,
     esp: Esp,
     dns: Option<weave_dns_server::server::Handle>,
     /// Addresses of this host, as last seen.
@@ -136,6 +138,7 @@ impl Worker {
             secondary: SecondaryPorts::default(),
             virtual_servers: Vec::new(),
             routes: Routes::default(),
+            external: ExternalSubnets::default(),
             esp,
             dns,
             addresses: BTreeSet::new(),
@@ -253,7 +256,8 @@ impl Worker {
                     // The reconciliation closes the ports that cannot be isolated.
                     self.due.reconcile = now;
                 }
-                return refreshed;
+                self.external.set(now, host.node.networks());
+                return refreshed.and(self.reserve_subnets().await);
             }
             Command::Isolate(ifindex, answer) => {
                 let isolated = self.ports.isolation.confirm(host, &mut self.overlays, ifindex);
@@ -290,12 +294,10 @@ impl Worker {
                     process.problems.extend(self.failures.current());
                 }
                 report.unallowed = unallowed.unwrap_or_default();
-                // In a partial mesh, the floods of all networks pass through all hosts.
-                let networks = host.node.networks();
-                for unjoined in networks.disjoint().filter(|entry| !networks.applies(entry)) {
-                    let subnet = weave_types::address::IpNetwork::from(unjoined.network.subnet);
-                    report.unallowed.retain(|one| !subnet.contains(one.address));
-                }
+                report.unallowed.retain(|one| {
+                    let refused_at = now.saturating_sub(Duration::from_secs(one.seconds_ago));
+                    !self.external.explains(one.address, refused_at)
+                });
                 report.rising_drops = self.drops.rising(now);
                 let _ = answer.send(report);
             }
@@ -596,12 +598,21 @@ impl Worker {
         self.record_failure(isolated);
         let limited = self.ports.lease.write(&mut self.overlays);
         self.record_failure(limited);
+        let reserved = self.reserve_subnets().await;
+        self.record_failure(reserved);
         self.host.exposure.repair_addresses(&mut repairs).await;
         self.host.repairs.record(&repairs);
         // Another DNS server can take port 53 without a notification.
         if self.dns.is_some() && self.host.policy.may_have_rules() {
             self.tell_exemptions().await;
         }
+    }
+
+    async fn reserve_subnets(&mut self) -> anyhow::Result<()> {
+        if let Some(bridge) = self.devices.bridge() {
+            self.external.reserve(&self.host.nl, bridge).await?;
+        }
+        Ok(())
     }
 
     async fn repair_devices(&mut self, now: Now, repairs: &mut Repairs) -> Result<(), NetError> {

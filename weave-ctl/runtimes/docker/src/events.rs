@@ -15,7 +15,8 @@ use super::client::follow;
 use super::lookup;
 
 /// Events to follow.
-const ACTIONS: [&str; 10] = [
+const ACTIONS: [&str; 11] = [
+    "create",
     "start",
     "die",
     "destroy",
@@ -43,6 +44,8 @@ pub enum ContainerEvent {
     Changed(String),
     /// The container with this ID has joined or left another network, as it also does when it starts or ends.
     Rewired(String),
+    /// A network was created.
+    NetworkCreated,
     /// A network was removed, to which stopped containers may still refer.
     NetworkRemoved,
     /// The health of the container with this ID has changed, or it was paused or resumed.
@@ -197,6 +200,7 @@ fn convert(event: EngineEvent) -> Option<ContainerEvent> {
         ("container", "kill") => ContainerEvent::Signalled(id, attributes.get("signal")?.parse().ok()?),
         ("network", "connect") if !is_built_in => ContainerEvent::Changed(attributes.remove("container")?),
         ("network", "connect" | "disconnect") => ContainerEvent::Rewired(attributes.remove("container")?),
+        ("network", "create") => ContainerEvent::NetworkCreated,
         ("network", "destroy") => ContainerEvent::NetworkRemoved,
         _ => return None,
     })

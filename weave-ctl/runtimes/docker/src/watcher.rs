@@ -271,7 +271,11 @@ impl Watcher {
                 availability::set_serving(false);
                 return self.finisher.on_engine_stopped().await;
             }
-            ContainerEvent::NetworkRemoved => return self.network_removed.notify_one(),
+            ContainerEvent::NetworkCreated => return self.finisher.networks.list_changed.notify_one(),
+            ContainerEvent::NetworkRemoved => {
+                self.finisher.networks.list_changed.notify_one();
+                return self.network_removed.notify_one();
+            }
             ContainerEvent::ContainerLife(life) => life,
         };
         self.follow_running(&life).await;

@@ -335,7 +335,7 @@ fn origin(main: &Path) -> String {
     )
 }
 
-fn checksum(text: &str) -> String {
+pub(super) fn checksum(text: &str) -> String {
     data_encoding::HEXLOWER.encode(&Sha256::digest(text.as_bytes())[..8])
 }
 

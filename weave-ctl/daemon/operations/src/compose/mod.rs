@@ -111,7 +111,10 @@ pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env)
     .join(" ");
     placement.check_ties(&command)?;
     placement.check_doubles(&running(&report, &project), &command)?;
-    let plan = Plan::new(&project, &placement.here, &host)?;
+    let mut plan = Plan::new(&project, &placement.here, &host)?;
+    if matches!(choice, Some(Choice::Only(_))) && !compose.is_version_1 {
+        plan.refuse_new_services(&project);
+    }
 
     let section = render::Section {
         project: &project,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
-use weave_docker::plugin::options::{OUTBOUND_IPV6, STATIC_ADDRESSES};
+use weave_docker::plugin::options::{OUTBOUND_IPV6, PLACED_PROJECT, STATIC_ADDRESSES};
 use weave_types::address::Cidr;
 use weave_types::network::{self, NetworkName};
 
@@ -88,6 +88,17 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Makes the project's private networks refuse services that are added later, as the file can't exclude those.
+    pub fn refuse_new_services(&mut self, project: &Project) {
+        for network in &mut self.moves {
+            if network.name == format!("{}_{}", project.name, network.key) {
+                network
+                    .options
+                    .insert(PLACED_PROJECT.to_owned(), "${COMPOSE_PROJECT_NAME}".into());
+            }
+        }
+    }
+
     fn leave(&mut self, name: &str, driver: &str) {
         self.warnings.push(format!(
             "The network {name} keeps its driver {driver}, so weave does not connect it across hosts."
@@ -136,6 +147,12 @@ impl Plan {
         let mut options = Map::new();
         if network.enable_ipv6 {
             options.insert(OUTBOUND_IPV6.to_owned(), "true".into());
+        }
+        if network.enable_ipv6 && !network.internal {
+            self.warnings.push(format!(
+                "enable_ipv6 of the network {key} applies to the published ports of all weave containers on this host: IPv6 \
+                 clients then need a server that listens on IPv6. 'weave doctor' names those that don't."
+            ));
         }
         let addresses = project.static_addresses(key);
         if !addresses.is_empty() {

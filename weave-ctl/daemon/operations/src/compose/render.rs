@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 use weave_docker::container::service_link;
+use weave_docker::plugin::options::SETUP_LABEL;
 
+use super::files::checksum;
 use super::plan::{Host, Move};
 use super::project::{Definitions, Project, Service, Services};
 
@@ -92,11 +94,12 @@ impl Section<'_> {
     pub fn render(&self) -> String {
         let mut text = String::new();
         for (name, service) in &self.project.services {
-            let lines = if self.excluded.contains(name) {
+            let mut lines = if self.excluded.contains(name) {
                 self.exclusion(name, service)
             } else {
                 Vec::from_iter(links(service).into_iter().chain(self.without_ipv6(service)))
             };
+            lines.extend(self.label(service));
             if !lines.is_empty() {
                 text += &format!("  {}:\n    {}\n", json!(name), lines.join("\n    "));
             }
@@ -105,6 +108,21 @@ impl Section<'_> {
             text.insert_str(0, "services:\n");
         }
         text
+    }
+
+    /// Returns the line with the [`SETUP_LABEL`]. Its value changes with weave's settings for the service's networks, so that
+    /// Compose recreates the containers along with those. If it only reconnects them, they lose their aliases.
+    fn label(&self, service: &Service) -> Option<String> {
+        let used = self
+            .moves
+            .iter()
+            .filter(|one| service.networks.contains_key(&one.key));
+        let settings = Vec::from_iter(used.map(|one| json!([one.key, one.options, one.subnets])));
+        if settings.is_empty() || self.is_version_1 {
+            return None;
+        }
+        let labels = json!({SETUP_LABEL: checksum(&json!(settings).to_string())});
+        Some(format!("labels: {labels}"))
     }
 
     /// Returns the lines that keep a service off this host. Unlike a profile, zero replicas satisfy `depends_on`, and make

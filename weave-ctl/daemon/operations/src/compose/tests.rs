@@ -73,11 +73,14 @@ fn links_are_repeated_as_external_links() {
   legacy: {links: [db], network_mode: bridge}
 ";
     let expected = "services:\n  \"web\":\n    external_links: [\"cache\",\"cache:cache._service\",\"db:database\",\"db:db._service\"]\n";
-    assert_eq!(
-        services_section(&Project::parse(text, "shop").unwrap(), ""),
-        expected
-    );
-    assert_eq!(services_section(&project("", ""), ""), "");
+    let section = services_section(&Project::parse(text, "shop").unwrap(), "");
+    assert!(section.starts_with(expected), "{section}");
+}
+
+#[test]
+fn a_service_changes_with_the_options_of_its_network() {
+    let section = |settings| services_section(&project(settings, ""), "");
+    assert_ne!(section(""), section("ipv4_address: 172.22.1.5"));
 }
 
 #[test]

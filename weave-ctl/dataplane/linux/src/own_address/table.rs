@@ -4,13 +4,14 @@
 //! prerouting   iif EXIT ip daddr GIVEN dnat to OWN
 //! postrouting  oif EXIT snat to GIVEN
 //! untranslated oif EXIT ip saddr OWN drop
+//! output       oif != EXIT ip daddr GATEWAY dnat to HOST
 //! ```
 
 use std::net::IpAddr;
 
 use super::Translation;
 use crate::firewall::nft;
-use crate::nfnetlink::kernel::{self, EQUAL, NETWORK_HEADER};
+use crate::nfnetlink::kernel::{self, EQUAL, NETWORK_HEADER, NOT_EQUAL};
 use crate::nfnetlink::{
     self, compare, discard, expression, load, message, meta, nested, number, numbers, set, text,
 };
@@ -25,6 +26,8 @@ struct Chain {
     hook: u32,
     priority: i32,
     interface: u32,
+    /// Comparison of that interface with the exit.
+    operator: u32,
 }
 
 /// Follows the container's own rules (-100), which may forward a published port.
@@ -34,6 +37,7 @@ const INBOUND: Chain = Chain {
     hook: 0,
     priority: -90,
     interface: 4,
+    operator: EQUAL,
 };
 /// Precedes the container's own rules (100), which would masquerade with the weave address.
 const OUTBOUND: Chain = Chain {
@@ -42,6 +46,7 @@ const OUTBOUND: Chain = Chain {
     hook: 4,
     priority: 90,
     interface: 5,
+    operator: EQUAL,
 };
 /// NAT skips the late packets of closed connections. The host would take them for forged ones.
 const UNTRANSLATED: Chain = Chain {
@@ -50,22 +55,44 @@ const UNTRANSLATED: Chain = Chain {
     priority: 110,
     ..OUTBOUND
 };
+/// Diverts packets from a weave interface to the exit.
+const TO_GATEWAY: Chain = Chain {
+    name: "output",
+    hook: kernel::HOOK_OUTPUT,
+    priority: INBOUND.priority,
+    operator: NOT_EQUAL,
+    ..OUTBOUND
+};
 
 /// Returns whether a container is known to have the table of the translation.
 pub async fn exists(ns: &Netns) -> bool {
     nft::has_table(ns, "inet", TABLE).await
 }
 
-/// Creates the table or replaces its rules, in one transaction. `exit` is an interface index.
-pub(super) async fn write(ns: &Netns, exit: u32, translation: &Translation) -> Result<(), NetError> {
+/// Creates the table or replaces its rules, in one transaction. `exit` is an interface index, and `host` the
+/// IPv4 address of the host behind it.
+pub(super) async fn write(
+    ns: &Netns,
+    exit: u32,
+    host: IpAddr,
+    translation: &Translation,
+) -> Result<(), NetError> {
     let table = [text(1, TABLE)];
     let mut all = vec![
         command(kernel::NEW_TABLE, libc::NLM_F_CREATE, &table),
         command(kernel::DELETE_RULE, 0, &table),
     ];
-    all.extend([INBOUND, OUTBOUND, UNTRANSLATED].iter().map(Chain::creation));
+    all.extend(
+        [INBOUND, OUTBOUND, UNTRANSLATED, TO_GATEWAY]
+            .iter()
+            .map(Chain::creation),
+    );
     for (given, own) in translation.pairs() {
         all.extend(rules(exit, given.ip(), own));
+    }
+    for &gateway in &translation.gateways {
+        let rest = [is_to(gateway), nat(kernel::DESTINATION_NAT, host)];
+        all.push(TO_GATEWAY.rule(exit, kernel::IPV4, &rest));
     }
     // This changes nothing, but is acknowledged after the errors of all other messages.
     all.push(command(kernel::NEW_TABLE, libc::NLM_F_ACK, &table));
@@ -73,32 +100,43 @@ pub(super) async fn write(ns: &Netns, exit: u32, translation: &Translation) -> R
 }
 
 fn rules(exit: u32, given: IpAddr, own: IpAddr) -> [Vec<u8>; 3] {
-    // Offset of the source address, and its length. The destination follows it.
-    let (family, source, length) = if own.is_ipv4() {
-        (kernel::IPV4, 12, 4)
-    } else {
-        (kernel::IPV6, 8, 16)
-    };
-    let has = |offset, address| {
-        [
-            load(NETWORK_HEADER, offset, length),
-            compare(EQUAL, &octets(address)),
-        ]
-        .concat()
-    };
-    let nat = |kind, address| {
-        let attributes = numbers(&[(1, kind), (2, family.into()), (3, 1)]);
-        [set(1, &octets(address)), expression("nat", &attributes)].concat()
-    };
+    let family = family(own);
     [
-        INBOUND.rule(
-            exit,
-            family,
-            &[has(source + length, given), nat(kernel::DESTINATION_NAT, own)],
-        ),
+        INBOUND.rule(exit, family, &[is_to(given), nat(kernel::DESTINATION_NAT, own)]),
         OUTBOUND.rule(exit, family, &[nat(kernel::SOURCE_NAT, given)]),
-        UNTRANSLATED.rule(exit, family, &[has(source, own), discard()]),
+        UNTRANSLATED.rule(exit, family, &[is_from(own), discard()]),
     ]
+}
+
+fn family(address: IpAddr) -> u8 {
+    if address.is_ipv4() {
+        kernel::IPV4
+    } else {
+        kernel::IPV6
+    }
+}
+
+fn is_from(address: IpAddr) -> Vec<u8> {
+    has(if address.is_ipv4() { 12 } else { 8 }, address)
+}
+
+fn is_to(address: IpAddr) -> Vec<u8> {
+    has(if address.is_ipv4() { 16 } else { 24 }, address)
+}
+
+/// Returns the condition that the IP header has an address at this offset, in bytes.
+fn has(offset: u32, address: IpAddr) -> Vec<u8> {
+    let octets = octets(address);
+    [
+        load(NETWORK_HEADER, offset, octets.len() as u32),
+        compare(EQUAL, &octets),
+    ]
+    .concat()
+}
+
+fn nat(kind: u32, address: IpAddr) -> Vec<u8> {
+    let attributes = numbers(&[(1, kind), (2, family(address).into()), (3, 1)]);
+    [set(1, &octets(address)), expression("nat", &attributes)].concat()
 }
 
 impl Chain {
@@ -114,7 +152,7 @@ impl Chain {
     fn rule(&self, exit: u32, family: u8, rest: &[Vec<u8>]) -> Vec<u8> {
         let expressions = [
             meta(self.interface),
-            compare(EQUAL, &exit.to_ne_bytes()),
+            compare(self.operator, &exit.to_ne_bytes()),
             meta(kernel::META_FAMILY),
             compare(EQUAL, &[family]),
             rest.concat(),

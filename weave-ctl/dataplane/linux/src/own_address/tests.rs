@@ -63,7 +63,7 @@ impl Scene {
             mac: self.host.link("eth1").await.unwrap().mac.unwrap(),
         };
         let exit = self.guest.link("eth1").await.unwrap();
-        apply(&self.guest, &exit, gateway, &weave).await.unwrap();
+        apply(&self.guest, &exit, gateway, &weave, &[]).await.unwrap();
     }
 
     async fn addresses(&self, name: &str) -> Vec<String> {

@@ -226,6 +226,12 @@ impl<B: Backend> Plugin<B> {
         let routes = has_route.then_some(routes);
         let container = self.backend.admit(&self.docker, request, &self.starts).await?;
         let network = self.networks.get(&request.network_id).unwrap_or_default();
+        if let Some(service) = container
+            .as_ref()
+            .and_then(|one| network.unplaced_service(&one.labels))
+        {
+            return Err(Refusal::Unplaced(service.clone()));
+        }
         let prefix = primary::interface_prefix(&network, container.as_ref());
         if let Some(finisher) = &self.finisher {
             finisher.join(request, network, container).await;

@@ -356,10 +356,33 @@ impl Steps<'_> {
         else {
             return Ok(None);
         };
-        let applied = own_address::apply(&self.guest, &exit, port.gateway().await?, chosen).await;
+        let applied = own_address::apply(
+            &self.guest,
+            &exit,
+            port.gateway().await?,
+            chosen,
+            &self.gateways(),
+        )
+        .await;
         let own = chosen.addresses.first().filter(|_| applied.is_ok());
         OWN_ADDRESS.record_at(port.link().index, applied);
         Ok(own.map(|own| own.ip()))
+    }
+
+    /// Returns the addresses at which the container expects its host, on all networks that it has joined so far.
+    fn gateways(&self) -> Vec<IpAddr> {
+        let table = self.finisher.endpoints.control().node.networks();
+        let with_exit = self
+            .finisher
+            .networks
+            .all()
+            .into_values()
+            .filter(|one| !one.internal);
+        let gateways = with_exit.filter_map(|one| Some(IpAddr::V4(one.host_address(&table)?.into())));
+        let addresses = Vec::from_iter(self.interfaces.iter().flat_map(|one| &one.addresses));
+        gateways
+            .filter(|gateway| addresses.iter().any(|own| own.contains(*gateway)))
+            .collect()
     }
 
     fn correct_hosts(&self, own: Option<IpAddr>) {
@@ -403,7 +426,9 @@ impl Steps<'_> {
     /// Reports what the engine's settings make impossible.
     async fn check_engine(&self, port: &gwbridge::Port) -> Result<(), NetError> {
         let link = port.link();
-        if self.networks.iter().any(Known::needs_outbound_ipv6) && !port.has_ipv6().await? {
+        if self.networks.iter().any(Known::needs_outbound_ipv6)
+            && !gwbridge::has_ipv6(self.finisher.endpoints.netlink()).await?
+        {
             let reason = "Docker's network docker_gwbridge lacks enable_ipv6, which can't be changed while it has containers";
             OUTBOUND_IPV6.record_at(link.index, Err(reason));
         }

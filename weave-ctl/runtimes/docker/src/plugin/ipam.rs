@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use weave_types::address::{Address, Cidr, IpNetwork};
+use weave_types::address::{Address, Cidr, CidrError, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
 use super::Refusal;
@@ -19,6 +19,8 @@ use super::server::Request;
 
 /// Time within which Docker creates the endpoint for an address that it has asked for.
 const UNTIL_ENDPOINT: Duration = Duration::from_secs(60);
+/// Prefix length from which an `ip_range` can't spare two addresses.
+const SMALL_RANGE: u8 = 28;
 
 /// Addresses that Docker has asked for, but that no interface has yet.
 #[derive(Default)]
@@ -46,7 +48,7 @@ impl Promised {
 
 /// Address that Docker asks for.
 #[derive(Clone, Copy)]
-enum Wanted<'a> {
+enum Choice<'a> {
     Exact(IpAddr),
     AnyBut(&'a BTreeSet<Address>),
 }
@@ -85,7 +87,11 @@ impl Pool {
         let pool = request.pool.as_str();
         if !request.v6 {
             let subnet = parse(pool, default)?;
-            return Ok(Self::V4(subnet, parse(&request.sub_pool, subnet)?));
+            let range = match parse(&request.sub_pool, subnet) {
+                Err(CidrError::TooSmall(range)) => range.network(),
+                range => range?,
+            };
+            return Ok(Self::V4(subnet, range));
         }
         if !request.sub_pool.is_empty() {
             return Err(Refusal::Ipv6Range);
@@ -150,7 +156,7 @@ impl Pool {
     async fn take(
         self,
         backend: &impl Backend,
-        wanted: Wanted<'_>,
+        wanted: Choice<'_>,
         docker: &str,
     ) -> Result<IpNetwork, Refusal> {
         let (subnet, range, docker) = match self {
@@ -159,12 +165,12 @@ impl Pool {
             Self::V6(range) => (range.range(), range.range(), ""),
         };
         let addr = match wanted {
-            Wanted::Exact(ip) => {
+            Choice::Exact(ip) => {
                 let last = self.to_docker(subnet.range().end - 1).unwrap_or(self.subnet());
                 let addr = self.to_allocator(ip).ok_or(Refusal::Beyond(ip, last.ip()))?;
                 backend.claim(Cidr { addr, ..subnet }).await.map(|()| addr)?
             }
-            Wanted::AnyBut(excluded) => backend.allocate(range, excluded.clone(), docker).await?.addr,
+            Choice::AnyBut(excluded) => backend.allocate(range, excluded.clone(), docker).await?.addr,
         };
         self.to_docker(addr)
             .ok_or_else(|| Refusal::Pool(self.to_string()))
@@ -194,23 +200,52 @@ impl<B: Backend> Plugin<B> {
         let resolved = self.resolve(pool).await?;
         let Some(ip) = wanted else {
             let networks = self.networks.with_pool(pool).into_values();
-            let mut excluded: BTreeSet<Address> = networks
-                .flat_map(|known| &known.reserved | &known.static_addresses)
-                .collect();
-            // On a bridge this is the host's address, which projects with a subnet of their own tend to trust.
-            let table = self.backend.networks();
-            if let Pool::V4(subnet, _) = pool
-                && table.admits(subnet)
-                && !table.is_in_pool(subnet)
-            {
-                excluded.insert(subnet.host_range().start);
+            let mut excluded = self.reserved(pool);
+            excluded.extend(networks.flat_map(|known| known.static_addresses));
+            if let Some(claimed) = self.claim_end_of_range(pool, &excluded).await? {
+                return Ok(claimed);
             }
             return self.allocate(resolved, &excluded).await;
         };
-        if self.reserved(pool).contains(&ip) || !self.promised.add(ip) {
+        if self.is_reserved(pool, ip) {
             return Err(Refusal::InUse(ip));
         }
-        let claimed = self.claim(resolved, ip).await;
+        self.promise(resolved, ip).await
+    }
+
+    /// Claims the first or last address of a named network's small `ip_range`. The allocator takes a range for a subnet, and
+    /// skips those two.
+    async fn claim_end_of_range(
+        &self,
+        pool: Pool,
+        excluded: &BTreeSet<Address>,
+    ) -> Result<Option<IpNetwork>, Refusal> {
+        let Pool::V4(subnet, range) = pool else {
+            return Ok(None);
+        };
+        if range.prefix_len < SMALL_RANGE || !self.backend.networks().admits(subnet) {
+            return Ok(None);
+        }
+        for end in [range.range().start, range.range().end - 1] {
+            if subnet.host_range().contains(end)
+                && !excluded.contains(&end)
+                && let Ok(claimed) = self.promise(pool, IpAddr::V4(end.into())).await
+            {
+                return Ok(Some(claimed));
+            }
+        }
+        if range.size() <= 2 {
+            return Err(Refusal::RangeFull(range));
+        }
+        Ok(None)
+    }
+
+    /// Claims an address, unless another request has just done so.
+    async fn promise(&self, pool: Pool, ip: IpAddr) -> Result<IpNetwork, Refusal> {
+        if !self.promised.add(ip) {
+            return Err(Refusal::InUse(ip));
+        }
+        let claimed = self.claim(pool, ip).await;
         if claimed.is_err() {
             self.promised.remove(ip);
         }
@@ -244,10 +279,18 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Returns the addresses of a pool that no container may get, and that were never allocated.
-    fn reserved(&self, pool: Pool) -> BTreeSet<IpAddr> {
-        let networks = self.networks.with_pool(pool).into_values();
-        let reserved = networks.flat_map(|known| known.reserved);
-        reserved.map(|addr| IpAddr::V4(addr.into())).collect()
+    fn reserved(&self, pool: Pool) -> BTreeSet<Address> {
+        let table = self.backend.networks();
+        let mut reserved = BTreeSet::new();
+        for known in self.networks.with_pool(pool).into_values() {
+            reserved.extend(known.host_address(&table));
+            reserved.extend(known.reserved);
+        }
+        reserved
+    }
+
+    fn is_reserved(&self, pool: Pool, ip: IpAddr) -> bool {
+        matches!(ip, IpAddr::V4(ip) if self.reserved(pool).contains(&ip.into()))
     }
 
     async fn claim(&self, pool: Pool, ip: IpAddr) -> Result<IpNetwork, Refusal> {
@@ -256,13 +299,13 @@ impl<B: Backend> Plugin<B> {
         {
             return Err(Refusal::InUse(ip));
         }
-        pool.take(&self.backend, Wanted::Exact(ip), &self.docker).await
+        pool.take(&self.backend, Choice::Exact(ip), &self.docker).await
     }
 
     async fn allocate(&self, pool: Pool, excluded: &BTreeSet<Address>) -> Result<IpNetwork, Refusal> {
         loop {
             let address = pool
-                .take(&self.backend, Wanted::AnyBut(excluded), &self.docker)
+                .take(&self.backend, Choice::AnyBut(excluded), &self.docker)
                 .await?;
             // The allocator doesn't know that another request is about to claim this one.
             if self.promised.add(address.ip()) {
@@ -276,7 +319,7 @@ impl<B: Backend> Plugin<B> {
         let Some(ip) = parse_address(address)? else {
             return Ok(());
         };
-        if ip == pool.gateway().ip() || self.is_creating(pool) || self.reserved(pool).contains(&ip) {
+        if ip == pool.gateway().ip() || self.is_creating(pool) || self.is_reserved(pool, ip) {
             return Ok(());
         }
         self.promised.remove(ip);

@@ -94,6 +94,14 @@ pub(crate) enum Refusal {
     /// The cluster has refused a named network.
     #[error(transparent)]
     Named(RequestError),
+    /// Name of a Compose service.
+    #[error(
+        "the service {0:?} is new, and would start on every host. Run 'weave compose setup' to keep it off this one, or \
+         'weave compose setup SERVICE...' with all services that belong here"
+    )]
+    Unplaced(String),
+    #[error("all addresses of the range {0} are in use: choose a larger ip_range")]
+    RangeFull(Cidr),
     #[error("IP address allocation is disabled")]
     NoAllocation,
     #[error("Not supported: creating an interface from within CreateEndpoint")]

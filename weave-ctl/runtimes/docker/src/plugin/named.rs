@@ -9,7 +9,6 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use tokio::sync::Notify;
 use weave_api_types::Notice;
 use weave_types::address::{Address, Cidr};
 use weave_types::network::{self, Entry, Holder, Network, NetworkSpec, Networks};
@@ -50,7 +49,6 @@ pub(crate) struct Changes {
     offers: Mutex<Vec<Offer>>,
     /// Keeps a release from coming between a hold and its record.
     holding: tokio::sync::Mutex<()>,
-    created: Notify,
 }
 
 impl Changes {
@@ -195,7 +193,7 @@ impl<B: Backend> Plugin<B> {
         notices::set(id, notice);
         known.created = Some(Instant::now());
         self.networks.add(id, known);
-        self.changes.created.notify_one();
+        self.networks.list_changed.notify_one();
         Ok(())
     }
 
@@ -375,7 +373,7 @@ impl<B: Backend> Plugin<B> {
             let is_awaited = |known: &Known| known.name.is_none() && is_new(known, asked);
             if !self.networks.all().values().any(is_awaited) {
                 let interval = if has_refusal { REFUSED_INTERVAL } else { INTERVAL };
-                let _ = tokio::time::timeout(interval, self.changes.created.notified()).await;
+                let _ = tokio::time::timeout(interval, self.networks.list_changed.notified()).await;
             }
             tokio::time::sleep(SOON).await;
         }

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use weave_types::address::{Address, Cidr};
 use weave_types::network::{self, NetworkSpec};
 
@@ -28,6 +28,10 @@ pub const OUTBOUND_IPV6: &str = "works.weave.outbound-ipv6";
 /// Option with the addresses that only a container which asks for them gets, separated by commas. Hosts allocate from all over
 /// a subnet, unlike a bridge, whose users count on it to begin at the start.
 pub const STATIC_ADDRESSES: &str = "works.weave.static-addresses";
+/// Option with the name of a Compose project whose services may join only with the [`SETUP_LABEL`].
+pub const PLACED_PROJECT: &str = "works.weave.placed-project";
+/// Label that `weave compose setup` gives to each service that it knows.
+pub const SETUP_LABEL: &str = "weave.setup";
 /// Key under which Docker passes the options of `docker network create`.
 const GENERIC: &str = "com.docker.network.generic";
 /// IPAM option with the name of a named network.
@@ -72,6 +76,8 @@ pub(super) struct Known {
     /// Option [`STATIC_ADDRESSES`].
     #[serde(default)]
     pub(super) static_addresses: BTreeSet<Address>,
+    /// Option [`PLACED_PROJECT`].
+    pub(super) placed_project: Option<String>,
     /// Subnet of the named network, once this host has held it.
     pub(super) held: Option<Cidr>,
     /// Time of `CreateNetwork`, if this process has answered it.
@@ -107,6 +113,7 @@ impl Known {
         let listed = option(STATIC_ADDRESSES).unwrap_or_default().split(',');
         Self {
             static_addresses: listed.map(str::trim).filter_map(address).collect(),
+            placed_project: option(PLACED_PROJECT).map(str::to_owned),
             outbound: Outbound::read(option),
             ..Self::default()
         }
@@ -144,6 +151,26 @@ impl Known {
             Some(_) => Kind::Named,
             None => Kind::Default,
         }
+    }
+
+    /// Returns the address at which a bridge with these settings would have the host, if the user can know it in advance.
+    pub(super) fn host_address(&self, table: &network::Networks) -> Option<Address> {
+        let (Kind::Named, &[subnet]) = (self.kind, &self.subnets[..]) else {
+            return None;
+        };
+        let given = self.gateway.filter(|gateway| *gateway != subnet.addr);
+        given.or_else(|| table.is_custom(subnet).then(|| subnet.host_range().start))
+    }
+
+    /// Returns the Compose service of a container, if that was added to the project after its services were placed.
+    pub(super) fn unplaced_service<'a>(&self, labels: &'a BTreeMap<String, String>) -> Option<&'a String> {
+        let label = |name: &str| labels.get(&format!("com.docker.compose.{name}"));
+        // Images that Compose has built have the other two labels.
+        label("config-hash")?;
+        if label("project")? != self.placed_project.as_ref()? || labels.contains_key(SETUP_LABEL) {
+            return None;
+        }
+        label("service")
     }
 
     /// Returns whether the network is meant to be a named network.
@@ -188,6 +215,8 @@ pub struct Networks {
     networks: watch::Sender<BTreeMap<String, Known>>,
     removals: AtomicUsize,
     file: Option<PathBuf>,
+    /// Signals that Docker has created or removed a network, with any driver.
+    pub(crate) list_changed: Notify,
 }
 
 impl Networks {
@@ -198,6 +227,7 @@ impl Networks {
             networks: watch::Sender::new(weave_types::file::read_json(&file).unwrap_or_default()),
             removals: AtomicUsize::new(0),
             file: Some(file),
+            list_changed: Notify::new(),
         }
     }
 
@@ -327,7 +357,7 @@ pub(crate) fn multicast_of_options<'a>(
     for (name, value) in options {
         match name {
             MULTICAST => multicast = Some(boolean(&value).ok_or(InvalidOption { value })?),
-            MTU | OUTBOUND_IPV6 | STATIC_ADDRESSES => {}
+            MTU | OUTBOUND_IPV6 | STATIC_ADDRESSES | PLACED_PROJECT => {}
             _ => tracing::warn!(option = name, "ignoring an unknown option of a Docker network"),
         }
     }

@@ -1,0 +1,65 @@
+//! Subnets of named networks outside the allocation range, which the rest of the host knows nothing about.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use weave_linux::{NetError, Netlink, routes};
+use weave_types::Now;
+use weave_types::address::{Cidr, IpNetwork};
+use weave_types::network::{MAX_NETWORKS, Networks};
+
+/// Time for which packets of a network may still arrive after its end.
+const IN_FLIGHT: Duration = Duration::from_secs(5);
+
+/// External subnets, past and present.
+#[derive(Default)]
+pub(crate) struct ExternalSubnets {
+    table: Arc<Networks>,
+    /// Subnets that have a route of [`routes::reserve_subnet`].
+    reserved: Vec<Cidr>,
+    /// Latest time at which each subnet was a network that this host had left, or never joined.
+    ended: BTreeMap<Cidr, Now>,
+}
+
+impl ExternalSubnets {
+    /// Takes the latest table of networks.
+    pub(crate) fn set(&mut self, now: Now, table: Arc<Networks>) {
+        let earlier = std::mem::replace(&mut self.table, table);
+        for subnet in earlier.disjoint().map(|entry| entry.network.subnet) {
+            if earlier.is_external(subnet) && self.table.at(subnet.ip()).is_none() {
+                self.ended.insert(subnet, now);
+            }
+        }
+        while self.ended.len() > MAX_NETWORKS {
+            self.ended.pop_first();
+        }
+    }
+
+    /// Keeps Docker out of exactly the custom subnets that this host uses. `bridge` is an interface index.
+    pub(crate) async fn reserve(&mut self, nl: &Netlink, bridge: u32) -> Result<(), NetError> {
+        let used = self.table.external().map(|entry| entry.network.subnet);
+        let wanted = Vec::from_iter(used.filter(|subnet| self.table.is_custom(*subnet)));
+        for &subnet in self.reserved.iter().filter(|subnet| !wanted.contains(subnet)) {
+            routes::release_subnet(nl, bridge, subnet.into()).await?;
+        }
+        self.reserved = wanted;
+        for &subnet in &self.reserved {
+            routes::reserve_subnet(nl, bridge, subnet.into()).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a packet that was refused at some time belonged to a network of other hosts, and so was not forged. Such
+    /// packets arrive just after this host has left, and as floods in a partial mesh.
+    pub(crate) fn explains(&self, address: IpAddr, refused_at: Now) -> bool {
+        let unjoined = self.table.unjoined().map(|entry| entry.network.subnet);
+        let former = self
+            .ended
+            .iter()
+            .filter(|(_, end)| refused_at <= **end + IN_FLIGHT);
+        let mut all = unjoined.chain(former.map(|(subnet, _)| *subnet));
+        all.any(|subnet| IpNetwork::from(subnet).contains(address))
+    }
+}
