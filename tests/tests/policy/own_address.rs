@@ -137,9 +137,12 @@ fn a_container_on_a_named_network_has_one_address_and_keeps_its_rules() {
         }
         wait_own(&site, "back")?;
 
-        let sandbox = site.run("box", "--net=shop --label=weave.egress=example.org:443")?;
+        let sandbox = site.run("box", "--net=shop --label=weave.egress=example.org:443,172.27.208.1:9001")?;
         let denied = format!("{OTHER}:443");
-        site.expect("box", &["example.org:443"], &[&denied, gateway])?;
+        site.expect("box", &["example.org:443"], &[&denied])?;
+        let connect = |to: &str, limit| netns::inside(&sandbox.netns, || Ok(TcpStream::connect_timeout(&to.parse()?, limit)?));
+        connect("172.27.208.1:9001", LIMIT)?;
+        ensure!(connect(gateway, Duration::from_secs(1)).is_err(), "the label has opened the gateway");
         engine.weave(&["stop"])?.ok()?;
         reach(&sandbox.netns, &format!("{SITE}:443"))?;
         engine.sh("docker network create side; docker network connect side box")?;

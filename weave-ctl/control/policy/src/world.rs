@@ -393,6 +393,22 @@ impl World {
         }
     }
 
+    /// As [`Self::restricts_port`], for the connections that the container opens.
+    #[must_use]
+    pub fn restricts_egress(&self, ifindex: u32) -> bool {
+        let Some(workload) = self.ports.get(&ifindex).and_then(|port| port.workload.as_deref()) else {
+            return self.closes_unknown();
+        };
+        let applies = |document: &Arc<Document>| {
+            let has_egress = document
+                .policy
+                .as_ref()
+                .is_some_and(|policy| policy.rules[Direction::Egress as usize].is_some());
+            has_egress && !document.is_audit && self.is_subject(document, workload)
+        };
+        self.sandbox_of(workload).is_some() || self.policies().any(applies)
+    }
+
     /// Returns the document that is generated from a container's label.
     pub(crate) fn sandbox_of(&self, workload: &Workload) -> Option<&Arc<Document>> {
         self.sandboxes.get(workload.egress.as_ref()?)

@@ -13,7 +13,7 @@ use crate::firewall::nft;
 use crate::nfnetlink::kernel::{self, EQUAL, META_FAMILY, NOT_EQUAL};
 use crate::nfnetlink::{self, compare, discard, load, message, meta, nested, number, text};
 use crate::omissions::Function;
-use crate::{NetError, Netlink, Netns, namespaces, plugin_pair, secondary};
+use crate::{NetError, Netlink, Netns, namespaces, own_address, plugin_pair, secondary};
 
 const TABLE: &str = "weave-guard";
 const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -59,6 +59,8 @@ pub struct Guard {
     pub is_sandbox: bool,
     /// Whether Docker's DNS server gets no queries. Those that are redirected to WeaveDNS are not affected.
     pub limits_lookups: bool,
+    /// Whether the gateways of its networks lead nowhere. Egress rules would see only the address to which those are translated.
+    pub closes_gateways: bool,
 }
 
 impl Guard {
@@ -67,6 +69,7 @@ impl Guard {
         interfaces: BTreeSet::new(),
         is_sandbox: true,
         limits_lookups: true,
+        closes_gateways: true,
     };
 
     /// Creates or replaces the table, in one transaction.
@@ -104,6 +107,10 @@ impl Guard {
                 load(kernel::NETWORK_HEADER, 16, 4),
                 compare(EQUAL, &DOCKER_DNS.octets()),
             ]));
+        }
+        if self.closes_gateways {
+            let priority = own_address::GATEWAY_PRIORITY.to_ne_bytes();
+            all.push(POSTROUTING.drop_if(vec![meta(kernel::META_PRIORITY), compare(EQUAL, &priority)]));
         }
         // This changes nothing, but is acknowledged after the errors of all other messages.
         all.push(table(kernel::NEW_TABLE, libc::NLM_F_ACK));

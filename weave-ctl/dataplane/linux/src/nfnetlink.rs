@@ -66,6 +66,7 @@ pub(crate) mod kernel {
     pub(crate) const NOT_EQUAL: u32 = 1;
     /// `NFT_META_NFPROTO`.
     pub(crate) const META_FAMILY: u32 = 15;
+    pub(crate) const META_PRIORITY: u32 = 2;
     pub(crate) const SOURCE_NAT: u32 = 0;
     pub(crate) const DESTINATION_NAT: u32 = 1;
     pub(crate) const INET: u8 = 1;
@@ -105,6 +106,15 @@ pub(crate) fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
 /// Encodes an expression that loads a property of the packet into register 1.
 pub(crate) fn meta(key: u32) -> Vec<u8> {
     expression("meta", &numbers(&[(1, 1), (2, key)]))
+}
+
+/// Encodes the expressions that set a property of the packet.
+pub(crate) fn set_meta(key: u32, value: u32) -> Vec<u8> {
+    [
+        set(1, &value.to_ne_bytes()),
+        expression("meta", &numbers(&[(2, key), (3, 1)])),
+    ]
+    .concat()
 }
 
 /// Encodes an expression that loads a constant into a register.

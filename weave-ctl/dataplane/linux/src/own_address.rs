@@ -31,6 +31,8 @@ const ALIAS_SEPARATOR: &str = " as ";
 const GATEWAY_SEPARATOR: &str = " via ";
 /// Number of gateways for which an alias, of at most 255 bytes, always has room.
 const MAX_GATEWAYS: usize = 7;
+/// Priority (`meta priority`) of the first packet of a connection to a gateway, by which a guard recognises it.
+pub(crate) const GATEWAY_PRIORITY: u32 = 0x6777_0000;
 
 /// Addresses on both sides of the translation, at most one of each family.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! prerouting   iif EXIT ip daddr GIVEN dnat to OWN
 //! postrouting  oif EXIT snat to GIVEN
 //! untranslated oif EXIT ip saddr OWN drop
-//! output       oif != EXIT ip daddr GATEWAY dnat to HOST
+//! output       oif != EXIT ip daddr GATEWAY meta priority set GATEWAY_PRIORITY dnat to HOST
 //! ```
 
 use std::net::IpAddr;
@@ -91,7 +91,8 @@ pub(super) async fn write(
         all.extend(rules(exit, given.ip(), own));
     }
     for &gateway in &translation.gateways {
-        let rest = [is_to(gateway), nat(kernel::DESTINATION_NAT, host)];
+        let mark = nfnetlink::set_meta(kernel::META_PRIORITY, super::GATEWAY_PRIORITY);
+        let rest = [is_to(gateway), mark, nat(kernel::DESTINATION_NAT, host)];
         all.push(TO_GATEWAY.rule(exit, kernel::IPV4, &rest));
     }
     // This changes nothing, but is acknowledged after the errors of all other messages.

@@ -202,6 +202,10 @@ impl Start {
         let guard = Guard {
             interfaces,
             is_sandbox,
+            closes_gateways: is_sandbox
+                || world
+                    .as_ref()
+                    .is_some_and(|world| world.restricts_egress(ifindex)),
             limits_lookups: is_sandbox || world.is_some_and(|world| world.limits_lookups(ifindex)),
         };
         for ns in namespaces {
