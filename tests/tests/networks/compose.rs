@@ -6,7 +6,7 @@ use weave_tests::engine::Engine;
 use weave_tests::lab::Plan;
 use weave_tests::process::{LIMIT, wait_for};
 
-/// Only `db` and `web` can start at all.
+/// Only `db`, `web` and `debug` can start at all.
 const FILE: &str = "
 x-box: &box {image: box, command: sleep 1000, stop_signal: SIGKILL, networks: [back]}
 services:
@@ -17,6 +17,7 @@ services:
     networks: {back: {ipv6_address: 'fd00:7::5'}}
   built: {build: missing, volumes: ['missing:/data'], networks: [missing]}
   sidecar: {image: missing, pull_policy: always, network_mode: 'service:built', pid: 'service:built', volumes_from: [built]}
+  debug: {<<: *box, profiles: [tools]}
   backup: {image: box, profiles: [tools], env_file: missing, volumes: ['data:/data:ro']}
 volumes:
   data: {}
@@ -126,6 +127,11 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
             &["Volumes don't follow"],
         )?;
         wait_output(one, "weave-ctl doctor --json", &["volume-split", "shop_data"])?;
+        expect(
+            one,
+            "weave-ctl compose setup db debug; docker compose up -d debug",
+            &[],
+        )?;
         expect(one, "weave-ctl compose setup --none; docker compose up -d", &[])?;
         ensure!(one.sh("docker ps --all --format '{{.Names}}'")?.trim() == "staging-db-1");
 

@@ -24,6 +24,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use tempfile::NamedTempFile;
 use weave_api_types::Report;
+use weave_docker::plugin::options::STATIC_ADDRESSES;
 use weave_types::hostname::strip_domain;
 use weave_types::network;
 
@@ -71,7 +72,7 @@ pub struct Setup {
     pub warnings: Vec<String>,
     /// Words that run Compose for this project, with the file.
     pub compose: Vec<String>,
-    /// Whether the project must be taken down first, because Docker has one of its networks with another driver.
+    /// Whether the project must be taken down first, because Docker has one of its networks with another driver or other static addresses.
     pub needs_down: bool,
     /// Commands that create the external networks.
     pub preparations: Vec<String>,
@@ -112,7 +113,7 @@ pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env)
     placement.check_ties(&command)?;
     placement.check_doubles(&running(&report, &project), &command)?;
     let mut plan = Plan::new(&project, &placement.here, &host)?;
-    if matches!(choice, Some(Choice::Only(_))) && !compose.is_version_1 {
+    if !compose.is_version_1 {
         plan.refuse_new_services(&project);
     }
 
@@ -250,11 +251,19 @@ async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
         ipam.default_subnet.parse().map_err(Failure::error)?,
     )];
     subnets.extend(report.networks.iter().map(|one| (one.name.clone(), one.subnet)));
+    let listed = docker_networks().await?;
+    let reserved = |one: &Listed| {
+        Some((
+            one.name.clone(),
+            one.options.as_ref()?.get(STATIC_ADDRESSES)?.clone(),
+        ))
+    };
     let host = Host {
         driver: driver.clone(),
         subnets,
         space,
-        docker_networks: docker_networks().await?,
+        static_addresses: listed.iter().filter_map(reserved).collect(),
+        docker_networks: listed.into_iter().map(|one| (one.name, one.driver)).collect(),
     };
     Ok((report, host))
 }
@@ -290,16 +299,18 @@ fn running(report: &Report, project: &Project) -> Running {
     running
 }
 
-async fn docker_networks() -> Result<BTreeMap<String, String>, Failure> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct Listed {
-        name: String,
-        driver: String,
-    }
+/// Network of the engine.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Listed {
+    name: String,
+    driver: String,
+    options: Option<BTreeMap<String, String>>,
+}
+
+async fn docker_networks() -> Result<Vec<Listed>, Failure> {
     let listed = weave_docker::get_from_default_host::<Vec<Listed>>("/networks").await;
-    let listed = listed.map_err(|error| {
+    listed.map_err(|error| {
         failure!("Cannot list Docker's networks: {error}\nDocker must run, and you must be root or in the group docker.")
-    })?;
-    Ok(listed.into_iter().map(|one| (one.name, one.driver)).collect())
+    })
 }

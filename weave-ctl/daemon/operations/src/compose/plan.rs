@@ -26,6 +26,8 @@ pub(super) struct Host {
     pub space: network::Networks,
     /// Drivers of the engine's networks, by name.
     pub docker_networks: BTreeMap<String, String>,
+    /// Their option [`STATIC_ADDRESSES`], by name.
+    pub static_addresses: BTreeMap<String, String>,
 }
 
 /// Network that moves to weave.
@@ -88,7 +90,8 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Makes the project's private networks refuse services that are added later, as the file can't exclude those.
+    /// Makes the project's private networks refuse services that are added later, as the file can't exclude those. This
+    /// doesn't depend on the placement, because Compose replaces a network whose options change.
     pub fn refuse_new_services(&mut self, project: &Project) {
         for network in &mut self.moves {
             if network.name == format!("{}_{}", project.name, network.key) {
@@ -154,9 +157,14 @@ impl Plan {
                  clients then need a server that listens on IPv6. 'weave doctor' names those that don't."
             ));
         }
-        let addresses = project.static_addresses(key);
+        let addresses = join(project.static_addresses(key), ",");
+        let reserved = host
+            .static_addresses
+            .get(&network.name)
+            .map_or("", String::as_str);
+        self.needs_down |= existing.is_some() && reserved != addresses;
         if !addresses.is_empty() {
-            options.insert(STATIC_ADDRESSES.to_owned(), join(addresses, ",").into());
+            options.insert(STATIC_ADDRESSES.to_owned(), addresses.into());
         }
         self.moves.push(Move {
             options,

@@ -16,6 +16,9 @@ pub(super) const COPIES: &str = "Compose 1 cannot merge networks, so the file ha
 
 /// Keys for which Compose needs a container, a volume or a file on this host, even if the service has no replicas.
 const LOCAL_KEYS: [&str; 5] = ["volumes", "volumes_from", "ipc", "pid", "env_file"];
+/// Keys that a service with a profile loses, because `up` would otherwise ignore its containers. The others may be valid only
+/// with that profile.
+const PROFILE_KEYS: [&str; 4] = ["profiles", "depends_on", "links", "container_name"];
 
 /// Returns the file for Compose 2, which merges it into the user's definitions.
 pub(super) fn merging(moves: &[Move], driver: &str) -> String {
@@ -141,6 +144,9 @@ impl Section<'_> {
             lines.extend(self.without_image(name, service));
             lines.extend(self.without_networks(service));
             lines.extend(LOCAL_KEYS.map(|key| format!("{key}: !reset null")));
+            if !service.profiles.is_empty() {
+                lines.extend(PROFILE_KEYS.map(|key| format!("{key}: !reset null")));
+            }
         }
         lines
     }

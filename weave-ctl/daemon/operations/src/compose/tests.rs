@@ -16,6 +16,7 @@ fn host() -> Host {
         subnets: vec![("other".to_owned(), "10.47.252.0/22".parse().unwrap())],
         space: network::Networks::new("10.40.0.0/13".parse().ok(), None, Vec::new())
             .with_external("10.32.0.0/12".parse().unwrap()),
+        static_addresses: BTreeMap::new(),
         docker_networks: networks
             .map(|(name, driver)| (name.to_owned(), driver.to_owned()))
             .into(),

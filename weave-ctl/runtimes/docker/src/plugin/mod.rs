@@ -96,7 +96,7 @@ pub(crate) enum Refusal {
     Named(RequestError),
     /// Name of a Compose service.
     #[error(
-        "the service {0:?} is new, and would start on every host. Run 'weave compose setup' to keep it off this one, or \
+        "the service {0:?} is new, and would start on every host. Run 'weave compose setup' to keep your choice of services, or \
          'weave compose setup SERVICE...' with all services that belong here"
     )]
     Unplaced(String),
