@@ -400,10 +400,7 @@ impl World {
             return self.closes_unknown();
         };
         let applies = |document: &Arc<Document>| {
-            let has_egress = document
-                .policy
-                .as_ref()
-                .is_some_and(|policy| policy.rules[Direction::Egress as usize].is_some());
+            let has_egress = PlacedRule::all(document, Direction::Egress).next().is_some();
             has_egress && !document.is_audit && self.is_subject(document, workload)
         };
         self.sandbox_of(workload).is_some() || self.policies().any(applies)
