@@ -4,7 +4,7 @@ mod paths;
 pub(crate) mod refused;
 
 use std::cell::LazyCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -377,8 +377,25 @@ impl Sources<'_> {
                 tombstone: state.tombstone,
             });
         }
+        drop_redundant_tombstones(&mut dns.entries);
         Some(dns)
     }
+}
+
+/// Leaves one entry for a name whose tags have changed, as they do while its container stops. The report doesn't show tags.
+fn drop_redundant_tombstones(entries: &mut Vec<weave_api_types::DnsEntry>) {
+    let key = |entry: &weave_api_types::DnsEntry| {
+        [
+            &entry.hostname,
+            &entry.origin,
+            &entry.container_id,
+            &entry.address,
+        ]
+        .map(String::clone)
+    };
+    let live = entries.iter().filter(|entry| entry.tombstone == 0);
+    let mut shown = BTreeSet::from_iter(live.map(key));
+    entries.retain(|entry| entry.tombstone == 0 || shown.insert(key(entry)));
 }
 
 /// Returns the counters of gossip.
