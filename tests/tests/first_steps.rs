@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use anyhow::{Result, ensure};
 use weave_tests::engine::Engine;
 use weave_tests::lab::{Block, Host, Lab, Plan, netns};
-use weave_tests::process::{LIMIT, wait_for};
+use weave_tests::process::{Background, LIMIT, wait_for};
 
 /// Address on the hosts' network that nobody has.
 const NOBODY: &str = "172.30.0.99";
@@ -85,10 +85,12 @@ fn launch_says_what_came_of_it() {
 #[test]
 #[ignore = "needs root"]
 fn attach_and_docker_run_end_with_the_reason_for_their_wait() {
-    plan(1).test("waits", |lab: &Lab| {
+    plan(2).test("waits", |lab: &Lab| {
         let host = lab.host(1)?;
         let engine = Engine::start(host)?;
         engine.launch(&[NOBODY])?;
+        let proxy = format!("--host=unix://{}", host.run_dir().join("weave.sock").display());
+        let mut proxied = Background::start(host.command("docker")?.args([&proxy, "run", "box", "true"]))?;
         let reason = "the address range is not divided yet";
         let container = host.container("c")?.id();
         let shown = host.at_terminal(&format!("weave-ctl attach --timeout 5s {container}"))?;
@@ -101,22 +103,15 @@ fn attach_and_docker_run_end_with_the_reason_for_their_wait() {
         wait_for("Docker's network", LIMIT, || {
             engine.docker(&["network", "inspect", "weave"])?.ok().map(Some)
         })?;
-        let proxy = format!("--host=unix://{}", host.run_dir().join("weave.sock").display());
-        let ways = [
-            vec!["run", "--net=weave", "box", "true"],
-            vec![&proxy, "run", "box", "true"],
-        ];
-        std::thread::scope(|scope| {
-            let runs = ways
-                .each_ref()
-                .map(|args| scope.spawn(|| engine.docker(args)?.fails_with(125)));
-            runs.into_iter().try_for_each(|run| {
-                contains_all(
-                    &run.join().map_err(|_| anyhow::anyhow!("panic"))??,
-                    &[reason, NOBODY],
-                )
-            })
-        })
+        let refused = engine
+            .docker(&["run", "--net=weave", "box", "true"])?
+            .fails_with(125)?;
+        contains_all(&refused, &[reason, NOBODY])?;
+
+        // The proxy waits for the ring, as Weave Net's does.
+        ensure!(proxied.is_running()?, "{}", proxied.printed()?);
+        lab.host(2)?.launch(&[&host.address().to_string()])?;
+        proxied.finish(LIMIT)?.ok().map(drop)
     });
 }
 

@@ -30,8 +30,6 @@ use crate::{DockerError, availability};
 
 /// Maximum number of containers that are inspected at the same time.
 const MAX_CONCURRENT: usize = 16;
-/// Time for which `docker run` waits for an address to become free.
-pub(crate) const ADDRESS_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 /// Time that a turn may go on after a further event: it may wait for an address for a container that has ended.
 const OVERTIME: Duration = Duration::from_secs(1);
 /// First and longest delay before containers are tried again.
@@ -485,7 +483,7 @@ impl Watcher {
         }
         let requested = requested.unwrap_or_default();
         *waiting = if requested.is_some() { found.pid } else { None };
-        let mut result = self.update_own(turn, &found, &opened, requested).await;
+        let mut result = self.update_own(&found, &opened, requested).await;
         // Any network of Docker would point the sandbox at Docker's DNS server, which it must not reach.
         if is_sandbox_without_plugin && let Some(record) = self.endpoints.lock(id).await.record() {
             self.finisher.dns.leave_except(&label, Some(opened.ns.id())).await;
@@ -564,7 +562,6 @@ impl Watcher {
     /// Attaches a container that asks for the addresses `requested`, or that was attached before.
     async fn update_own(
         &self,
-        turn: &Turn,
         found: &DockerContainer,
         opened: &Container,
         requested: Option<WeaveCidr>,
@@ -612,7 +609,8 @@ impl Watcher {
         let request = Request {
             wanted: words.iter().map(|(_, wanted)| wanted.clone()).collect(),
             is_from_image: found.inherits_addresses(),
-            timeout: if turn.has_clients { ADDRESS_TIMEOUT } else { None },
+            // Scripts for Weave Net start containers before the other hosts are up.
+            timeout: None,
             ..record.into()
         };
         match slot.attach(request).await {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
 use weave_endpoints::control::{ANONYMOUS, Lease, Preference};
@@ -16,7 +17,9 @@ use weave_types::network::{Holder, Network, NetworkSpec, Networks};
 use super::starting::Starts;
 use super::{Refusal, joining, server, successor};
 use crate::DockerContainer;
-use crate::watcher::ADDRESS_TIMEOUT;
+
+/// Time limit for an address. Docker doesn't wait much longer for a plugin.
+const ADDRESS_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 
 /// Source of addresses and interfaces.
 pub(crate) trait Backend: Clone + Send + Sync + 'static {
