@@ -63,12 +63,6 @@ pub(crate) enum Refusal {
     DockerAllocator(String),
     #[error("the subnet {} belongs to the network {}: create this Docker network anew, with another subnet or none", .0.subnet, .0.name)]
     Overlap(Network),
-    /// Default subnet.
-    #[error(
-        "this network would not be separate from others, because that needs host keys here (see docs/reference/hosts.md). \
-         To share the default network instead, use the network weave, or give --subnet {0}"
-    )]
-    NoPool(Cidr),
     #[error("{0} is outside the network's subnet, which 'weave network ls' shows")]
     Outside(IpAddr),
     #[error("the network {} has internal={}: --internal and --ipam-opt internal=true go together, on all hosts", .0.name, .0.internal)]

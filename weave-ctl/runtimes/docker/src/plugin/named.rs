@@ -115,7 +115,10 @@ impl<B: Backend> Plugin<B> {
             Some(_) if given.is_none() => self.offer(None, None),
             Some(_) if table.admits(subnet) => self.offer(Some(asked), None),
             None if given.is_none() && B::STANDBY => Err(Refusal::NotRunning),
-            None if given.is_none() => Err(Refusal::NoPool(default)),
+            // Docker would reject the default subnet, and ask again without end.
+            None if given.is_none() && routes::on_link().iter().any(|route| route.overlaps(default)) => {
+                Err(Refusal::Routed)
+            }
             _ => Ok(asked),
         }
     }

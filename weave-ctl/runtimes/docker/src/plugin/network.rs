@@ -23,8 +23,6 @@ use crate::client::{self, DockerError};
 
 /// Name of the network.
 pub const NAME: &str = "weave";
-/// Label with the subnet for which the daemon has created the network. A network without it is never replaced.
-const SUBNET_LABEL: &str = "works.weave.default-subnet";
 /// File in the run directory for [`NetworkLock`].
 const LOCK_FILE: &str = "weave-network.lock";
 /// Settings of a container's endpoint that its user has chosen.
@@ -44,7 +42,10 @@ struct Network {
     id: String,
     name: String,
     driver: String,
-    labels: Option<BTreeMap<String, String>>,
+    internal: bool,
+    options: Value,
+    #[serde(rename = "IPAM")]
+    ipam: Value,
     /// Running containers by their IDs.
     containers: Option<BTreeMap<String, Value>>,
 }
@@ -221,9 +222,18 @@ impl Keeper {
             .map_or(Ok(()), |subnet| Err(Problem::Subnet(subnet)))
     }
 
+    /// Returns the subnet of a network that weave or Weave Net has created for another default subnet. A network with other
+    /// settings is the user's, and is never replaced.
     fn former_subnet(&self, network: &Network) -> Option<String> {
-        let subnet = network.labels.as_ref()?.get(SUBNET_LABEL)?;
-        (*subnet != self.subnet.to_string()).then(|| subnet.clone())
+        let [config] = network.ipam["Config"].as_array()?.as_slice() else {
+            return None;
+        };
+        let is_standard = network.ipam["Driver"] == self.driver
+            && network.options[MULTICAST] == "true"
+            && config["IPRange"].as_str().is_none_or(str::is_empty)
+            && !network.internal;
+        let subnet = config["Subnet"].as_str()?;
+        (is_standard && subnet != self.subnet.to_string()).then(|| subnet.to_owned())
     }
 
     /// Only a starting daemon replaces the network: at other times a container may be just restarting.
@@ -244,7 +254,6 @@ impl Keeper {
             "Driver": self.driver,
             "IPAM": {"Driver": self.driver, "Config": [{"Subnet": subnet}]},
             "Options": {MULTICAST: "true"},
-            "Labels": {SUBNET_LABEL: subnet},
         });
         client::send(&self.host, Method::POST, "/networks/create", Some(&network)).await?;
         tracing::info!(%subnet, "created Docker's network \"{NAME}\"");

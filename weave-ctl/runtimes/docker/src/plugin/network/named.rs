@@ -2,7 +2,7 @@
 
 use hyper::Method;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use weave_api_types::v1::networks::NetworkInfo;
 use weave_types::address::Cidr;
 
@@ -15,8 +15,6 @@ use crate::plugin::record::PluginRecord;
 pub struct Existing {
     #[serde(flatten)]
     network: Network,
-    #[serde(rename = "IPAM", default)]
-    address_management: Value,
 }
 
 impl Existing {
@@ -26,18 +24,18 @@ impl Existing {
         if self.network.driver != plugin.driver {
             return Some(format!("has the driver {}", self.network.driver));
         }
-        let allocator = self.address_management["Driver"].as_str().unwrap_or_default();
+        let allocator = self.network.ipam["Driver"].as_str().unwrap_or_default();
         if allocator != plugin.driver {
             return Some(format!("has the IPAM driver {allocator}"));
         }
-        let name = self.address_management["Options"]["name"].as_str()?;
+        let name = self.network.ipam["Options"]["name"].as_str()?;
         (name != self.network.name).then(|| format!("stands for the network {name}"))
     }
 
     /// Returns Docker's subnet if it has no address of `network`, as after a partition.
     #[must_use]
     pub fn other_subnet(&self, network: &NetworkInfo) -> Option<Cidr> {
-        let text = self.address_management["Config"][0]["Subnet"].as_str()?;
+        let text = self.network.ipam["Config"][0]["Subnet"].as_str()?;
         let own: Cidr = text.parse().ok()?;
         // A single address is a placeholder, which says nothing about the subnet.
         (own.prefix_len < 32 && !own.range().overlaps(network.subnet?.range())).then_some(own)

@@ -273,12 +273,6 @@ async fn invalid_requests_are_refused() {
 }
 
 #[tokio::test]
-async fn without_a_pool_a_network_needs_a_subnet() {
-    let (status, text) = send_request(&mesh(), "/IpamDriver.RequestPool", r#"{"Pool":""}"#).await;
-    assert!(status == 500 && text.contains("needs host keys"), "{text}");
-}
-
-#[tokio::test]
 async fn a_driver_without_ipam_has_no_ipam_calls() {
     let driver = Driver {
         name: "weave".to_owned(),
