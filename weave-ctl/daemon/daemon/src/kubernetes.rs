@@ -76,8 +76,14 @@ pub(super) async fn run(parts: Parts) {
         if settings.policies && policy_enforced(&node).await.is_err() {
             return;
         }
+        let options = &host.config().options;
+        let installation = weave_net_rules::Installation {
+            docker_bridge: &options.docker_bridge,
+            port: options.port,
+            is_kubernetes: true,
+        };
         retry("remove the rules of Weave Net", || async {
-            Ok(weave_net_rules::remove(host.netlink().ns()).await?)
+            Ok(installation.remove_rules(host.netlink().ns()).await?)
         })
         .await;
     };

@@ -242,6 +242,9 @@ impl Resources {
                 .await?;
             let dns = listeners::start_dns(options, node)?;
             docker.listen()?;
+            if let Err(error) = saved_state::remove_legacy_rules(options).await {
+                tracing::warn!(%error, "firewall rules of Weave Net remain until the next start");
+            }
             anyhow::Ok(Self {
                 listeners,
                 docker,

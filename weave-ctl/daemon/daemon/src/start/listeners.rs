@@ -245,6 +245,10 @@ pub(super) async fn leave_dns_port_free(options: &mut LaunchOptions, nl: &Netlin
         return;
     }
     dns.redirected_port = Some(choose_dns_port(REDIRECTED_PORT));
+    // The daemon before may have had no key. Its sockets would get the queries, and nobody would read them.
+    weave_sockets::release(
+        |key, _| matches!(key, Key::Tcp(address) | Key::Udp(address, _) if address.port() == PORT),
+    );
     if let Err(error) = support {
         tracing::warn!(%error, "WeaveDNS may get no queries for port {PORT} until nft works again");
     }

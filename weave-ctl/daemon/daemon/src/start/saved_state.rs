@@ -8,8 +8,10 @@ use std::time::SystemTime;
 use anyhow::bail;
 use weave_compat::data::{self as legacy, RETURNED};
 use weave_ipam::allocator::Changes;
+use weave_linux::firewall::weave_net_rules::{self, Installation};
+use weave_linux::gateway::Use;
 use weave_linux::link::Link;
-use weave_linux::{Netlink, expose};
+use weave_linux::{NetError, Netlink, expose};
 use weave_node::{KNOWN_PEERS_KEY, PeerIdentity, RestoreHold, Targets, UDP_ADDRESSES_KEY, names};
 use weave_node_handle::peer_names::ParsedPeers;
 use weave_store::{self as store, Store, Stored};
@@ -219,7 +221,35 @@ async fn import_legacy(
         store.set_flag(&flag, &value)?;
     }
     import_legacy_names(store, data_dir, name);
+    if options.kubernetes.is_none()
+        && let Some(bridge) = nl.find_link(&options.config.weave_bridge).await?
+    {
+        // Any other new address of the bridge counts as exposed with masquerading.
+        for address in expose::addresses(nl, &bridge).await? {
+            let is_new = address.is_ipv4() && stored.exposed.iter().all(|known| known.cidr != address);
+            if is_new && weave_net_rules::lacks_masquerade(nl.ns(), address).await {
+                stored
+                    .exposed
+                    .push(expose::Exposed::new(address, Use::Expose, false));
+            }
+        }
+        store.save_exposed(&stored.exposed)?;
+    }
     Ok(())
+}
+
+/// Removes Weave Net's firewall rules from a migrated host, once weave's are in place. A Kubernetes node keeps them until it
+/// enforces its policies.
+pub(super) async fn remove_legacy_rules(options: &LaunchOptions) -> Result<(), NetError> {
+    if options.kubernetes.is_some() || !legacy::has_data(&options.paths.data_dir) {
+        return Ok(());
+    }
+    let installation = Installation {
+        docker_bridge: &options.config.docker_bridge,
+        port: options.config.port,
+        is_kubernetes: false,
+    };
+    installation.remove_rules(Netlink::current().await?.ns()).await
 }
 
 /// Removes the bridge's addresses whose purpose was lost with both the data and the firewall rules. They would otherwise

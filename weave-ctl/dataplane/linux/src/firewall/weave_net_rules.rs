@@ -1,8 +1,11 @@
-//! Removal of the iptables rules and ipsets that Weave Net and its policy controller leave on a Kubernetes node
-//! (control.md 5.6). Nobody updates them any more, so they would block new pods and hide the addresses of clients.
+//! Removal of the iptables rules and ipsets that Weave Net and its policy controller leave behind (control.md 5.6). Nobody
+//! updates them any more, so they would block new pods, hide the addresses of clients, and outlast `hide` and `reset`.
+
+use weave_types::address::IpNetwork;
 
 use super::iptables;
 use super::nft::run_program;
+use crate::expose::network_of;
 use crate::{NetError, Netns};
 
 /// Programs that list and change rules, for each back end. Listing all tables creates none.
@@ -15,50 +18,115 @@ const DENY_RULES: [&str; 2] = [
     "FORWARD -o weave -m state --state NEW -j NFLOG --nflog-group 86",
     "FORWARD -o weave -j DROP",
 ];
-/// Rules that accept the traffic of pods ahead of kube-proxy's rules.
-const ACCEPT_RULES: [&str; 2] = [
+/// Rules that are the same on all hosts.
+const FIXED_RULES: [&str; 5] = [
+    "FORWARD -i weave -o weave -j ACCEPT",
+    "FORWARD -o weave -j WEAVE-EXPOSE",
     "FORWARD -i weave ! -o weave -j ACCEPT",
     "FORWARD -o weave -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT",
+    "OUTPUT ! -p esp -m policy --dir out --pol none -m mark --mark 0x20000/0x20000 -j DROP",
 ];
 
-/// Removes the rules, each table in one transaction, and then the sets.
-///
-/// # Errors
-/// If the kernel refuses.
-pub async fn remove(ns: &Netns) -> Result<(), NetError> {
-    // A missing program, or a kernel without the feature, means that there is nothing to remove.
-    for (save, restore) in PROGRAMS {
-        let saved = run_program(ns, save, &[], String::new()).await;
-        let saved = saved.unwrap_or_default();
-        let script: String = saved.split("COMMIT\n").filter_map(script).collect();
-        if !script.is_empty() {
-            iptables::restore(ns, restore, script).await?;
-            tracing::info!("removed the iptables rules of Weave Net");
-        }
-    }
-    let names = run_program(ns, "ipset", &["list", "-name"], String::new())
-        .await
-        .unwrap_or_default();
-    let sets = names
-        .lines()
-        .filter(|name| name.starts_with("weave-") || *name == "weaver-no-masq-local");
-    // Sets contain other sets, so all are emptied first.
-    for action in ["flush", "destroy"] {
-        for set in sets.clone() {
-            run_program(ns, "ipset", &[action, set], String::new()).await?;
-        }
-    }
-    Ok(())
+/// Options of Weave Net that appear in its rules. They tell those from an administrator's.
+#[derive(Clone, Copy, Debug)]
+pub struct Installation<'a> {
+    pub docker_bridge: &'a str,
+    /// TCP port for peers.
+    pub port: u16,
+    /// Whether the policy controller may have run.
+    pub is_kubernetes: bool,
 }
 
-/// Returns input for `iptables-restore` from one table in the output of `iptables-save`; `None` if the table is clean.
-fn script(saved: &str) -> Option<String> {
-    let table = saved.lines().find_map(|line| line.strip_prefix('*'))?;
-    let chains = saved
-        .lines()
-        .filter_map(|line| line.strip_prefix(':')?.split(' ').next());
-    let is_weave_net =
-        |chain: &&str| ["WEAVE", "WEAVE-CANARY"].contains(chain) || chain.starts_with("WEAVE-NPC");
-    let chains: Vec<&str> = chains.filter(is_weave_net).collect();
-    iptables::removal_script(table, saved, &chains, &[DENY_RULES, ACCEPT_RULES].concat())
+/// Lists all tables. A missing program, or a kernel without the back end, means that there are none.
+async fn list(ns: &Netns, program: &'static str) -> String {
+    run_program(ns, program, &[], String::new())
+        .await
+        .unwrap_or_default()
+}
+
+/// Returns whether the rules show that Weave Net has exposed an address with `--without-masquerade`.
+pub async fn lacks_masquerade(ns: &Netns, address: IpNetwork) -> bool {
+    let mut saved = String::new();
+    for (save, _) in PROGRAMS {
+        saved += &list(ns, save).await;
+    }
+    let subnet = network_of(address);
+    saved.contains("\n:WEAVE ")
+        && !saved.contains(&format!("-A WEAVE -s {subnet} ! -d {subnet} -j MASQUERADE"))
+}
+
+impl Installation<'_> {
+    /// Removes the rules, each table in one transaction, and then the sets.
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn remove_rules(self, ns: &Netns) -> Result<(), NetError> {
+        for (save, restore) in PROGRAMS {
+            let saved = list(ns, save).await;
+            let script: String = saved
+                .split("COMMIT\n")
+                .filter_map(|table| self.script(table))
+                .collect();
+            if !script.is_empty() {
+                iptables::restore(ns, restore, script).await?;
+                tracing::info!("removed the iptables rules of Weave Net");
+            }
+        }
+        let names = run_program(ns, "ipset", &["list", "-name"], String::new())
+            .await
+            .unwrap_or_default();
+        let sets = names.lines().filter(|name| {
+            (self.is_kubernetes && name.starts_with("weave-")) || *name == "weaver-no-masq-local"
+        });
+        // Sets contain other sets, so all are emptied first.
+        for action in ["flush", "destroy"] {
+            for set in sets.clone() {
+                run_program(ns, "ipset", &[action, set], String::new()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns input for `iptables-restore` from one table in the output of `iptables-save`; `None` if the table is clean.
+    fn script(self, saved: &str) -> Option<String> {
+        let table = saved.lines().find_map(|line| line.strip_prefix('*'))?;
+        let chains = saved
+            .lines()
+            .filter_map(|line| line.strip_prefix(':')?.split(' ').next());
+        let is_weave_net = |chain: &&str| {
+            ["WEAVE", "WEAVE-CANARY"].contains(chain)
+                || chain.starts_with("WEAVE-NPC")
+                || chain.starts_with("WEAVE-IPSEC")
+        };
+        let chains = Vec::from_iter(chains.filter(is_weave_net));
+        let rules = saved.lines().filter_map(|line| line.strip_prefix("-A "));
+        let rules = Vec::from_iter(rules.filter(|rule| self.has_added(rule)));
+        iptables::removal_script(table, saved, &chains, &rules)
+    }
+
+    /// Returns whether a rule in a built-in chain is one of Weave Net's.
+    fn has_added(self, rule: &str) -> bool {
+        let docker = self.docker_bridge;
+        let from_docker = |protocol: &str, port: u16, verdict: &str| {
+            format!("-i {docker} -p {protocol} -m {protocol} --dport {port} -j {verdict}")
+        };
+        let admits_dns = ["tcp", "udp"]
+            .into_iter()
+            .any(|protocol| rule.strip_prefix("INPUT ") == Some(&from_docker(protocol, 53, "ACCEPT")));
+        let guards_mesh = [
+            ("tcp", self.port),
+            ("udp", self.port),
+            ("udp", self.port.saturating_add(1)),
+        ]
+        .into_iter()
+        .any(|(protocol, port)| {
+            rule.starts_with("INPUT -d ") && rule.ends_with(&from_docker(protocol, port, "DROP"))
+        });
+        admits_dns
+            || guards_mesh
+            || FIXED_RULES.contains(&rule)
+            || (self.is_kubernetes && DENY_RULES.contains(&rule))
+            || rule == format!("FORWARD -i {docker} -o weave -j DROP")
+            || rule.contains("Block non-local access to Weave Net control port")
+    }
 }
