@@ -1,7 +1,5 @@
 //! Files of the plugin on a host.
 
-use std::path::Path;
-
 /// Default directory of the plugins.
 pub const BIN_DIR: &str = "/opt/cni/bin";
 /// Default directory of the network configurations.
@@ -11,13 +9,26 @@ pub const CONFIG: &str = "10-weave.conflist";
 /// Plugin of the CNI project that publishes ports.
 pub const PORTMAP: &str = "portmap";
 
-/// Returns whether the network configuration needs [`PORTMAP`], and the directory of weave's plugin lacks it.
+/// CNI version in the network configuration that Weave Net writes.
+pub const WEAVE_NET_VERSION: &str = "0.3.0";
+
+/// Returns whether the network configuration is in use and needs [`PORTMAP`], and the directory of weave's plugin lacks it.
 #[must_use]
 pub fn missing_portmap() -> bool {
     // The DaemonSet mounts the node's directories below /host.
-    ["/host", ""].into_iter().any(|root| {
-        let config = std::fs::read_to_string(format!("{root}{CONF_DIR}/{CONFIG}")).unwrap_or_default();
-        let has = |name| Path::new(&format!("{root}{BIN_DIR}")).join(name).exists();
-        config.contains(PORTMAP) && has("weave-net") && !has(PORTMAP)
-    })
+    ["/host", ""].into_iter().any(lacks_portmap)
+}
+
+fn lacks_portmap(root: &str) -> bool {
+    let config = std::fs::read_to_string(format!("{root}{CONF_DIR}/{CONFIG}")).unwrap_or_default();
+    let plugins = std::fs::read_dir(format!("{root}{BIN_DIR}"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let plugins = Vec::from_iter(plugins.map(|entry| entry.file_name().to_string_lossy().into_owned()));
+    let has = |name: &str| plugins.iter().any(|plugin| plugin == name);
+    // Weave Net writes its files unasked. A runtime that uses them has other plugins too, such as `loopback`.
+    let is_unused =
+        config.contains(WEAVE_NET_VERSION) && plugins.iter().all(|name| name.starts_with("weave-"));
+    config.contains(PORTMAP) && has("weave-net") && !has(PORTMAP) && !is_unused
 }
