@@ -13,6 +13,7 @@ use weave_tests::mesh_peer::MeshPeer;
 use weave_tests::policy::{self, App};
 use weave_tests::process::{self, LIMIT, wait_for};
 use weave_tests::runtime::Runtime;
+use weave_tests::weave_net;
 
 /// Lowest allocated address in the state file. It belongs to a container.
 const OLD_ADDRESS: &str = "10.32.0.1";
@@ -308,6 +309,70 @@ fn stop_for_weave_net_prepares_the_host_for_weave_net() {
             one.wait_ping(there)?;
             stop_for_weave_net()
         });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn migrate_keeps_the_options_and_leaves_nothing_behind() {
+    let plan = Plan::mesh(1).without_keys().underlay(Underlay::Ipv4);
+    plan.test("migrate-all", |lab| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        // An administrator's rule that resembles those of Weave Net.
+        host.sh("iptables -A INPUT -d 172.17.0.1 -i docker0 -p tcp --dport 22 -j DROP")?;
+        let rules = || host.sh("iptables-save | grep -e '^-A' -e WEAVE | sort");
+        let before = rules()?;
+        let migrate = weave_net::leave_behind(host, Some(&engine))?;
+        // As after `weave expose --without-masquerade`.
+        host.sh("iptables -t nat -F WEAVE; docker rm weave")?;
+        let address = host.address().to_string();
+        weave_net::create_container(
+            &engine,
+            &["--host", &address, "--awsvpc", "--token=x", "--bufsz=4"],
+        )?;
+
+        let refused = engine.weave(&["migrate"])?.fails_with(1)?;
+        ensure!(
+            ["--awsvpc", "--token", "--bufsz"]
+                .iter()
+                .all(|flag| refused.contains(flag)),
+            "{refused}"
+        );
+        let migrate = format!("{migrate} --awsvpc=false --token=");
+        let planned = engine.sh(&format!("{migrate} --dry-run"))?;
+        ensure!(
+            planned.contains(&address) && planned.contains("Password: yes"),
+            "{planned}"
+        );
+        ensure!(
+            !planned.contains(weave_net::PASSWORD) && !planned.contains("dns-listen"),
+            "{planned}"
+        );
+        ensure!(host.daemon_pids().is_empty() && !host.data_dir().join("weavedata.db").exists());
+
+        engine.sh(&migrate)?;
+        let listeners = host.sh("ss -Hltn sport = 6783")?;
+        ensure!(listeners.contains(&format!("{address}:6783")), "{listeners}");
+        let gateway = host.sh("nft list table ip weave")?;
+        ensure!(gateway.contains("10.32.0.1/12 expose"), "{gateway}");
+        ensure!(!gateway.contains("224.0.0.0/4"), "{gateway}");
+
+        // As in Weave Net, a network needs no subnet, and a restart adds no DNS entry.
+        engine.sh("weave-ctl hide
+             docker network create --driver weavemesh --ipam-driver weavemesh plain
+             docker network rm plain
+             docker run --detach --name web --hostname web.weave.local --stop-signal KILL box sleep 1000
+             weave-ctl attach web; docker restart web; weave-ctl attach web")?;
+        let entries = host.report()?.dns.context("no DNS")?.entries;
+        ensure!(entries.len() == 1, "{entries:?}");
+
+        engine.sh("docker rm --force web; weave-ctl reset")?;
+        let after = rules()?;
+        ensure!(after == before, "before:\n{before}\nafter:\n{after}");
+        let left = engine.sh("docker ps --all --quiet; docker network ls --quiet --filter name=weave")?;
+        ensure!(left.is_empty(), "{left}");
+        Ok(())
+    });
 }
 
 /// Returns the ranges of the address ring with their owners.

@@ -6,8 +6,8 @@ use std::io::Write as _;
 
 use anyhow::{Result, ensure};
 use weave_tests::reachability::Feature::{
-    self, Cni, Docker0, Export, Import, Member, NoFastPath, Password, PluginBesideExpose, Policy, Route,
-    Sandbox, ScopeBlocks, ScopeRefuses, TrustedFastPath,
+    self, Cni, Docker0, Export, Import, Member, Migrated, NoFastPath, Password, PluginBesideExpose, Policy,
+    Route, Sandbox, ScopeBlocks, ScopeRefuses, TrustedFastPath,
 };
 use weave_tests::reachability::{self, Summary};
 
@@ -21,6 +21,7 @@ const MEMBER: Case = Case {
     seed: 1796,
     features: &[
         Member,
+        Migrated,
         TrustedFastPath,
         PluginBesideExpose,
         Docker0,
@@ -35,7 +36,7 @@ const SCOPED_MEMBER: Case = Case {
 };
 const PASSWORD: Case = Case {
     seed: 1030,
-    features: &[Password, NoFastPath, Cni, Docker0, Policy, Route],
+    features: &[Password, Migrated, NoFastPath, Cni, Docker0, Policy, Route],
 };
 
 fn run(seed: u64) {

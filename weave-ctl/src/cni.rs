@@ -21,7 +21,7 @@ pub(crate) struct CniArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Step {
-    /// Install or update the plugin; an existing network configuration is left unchanged
+    /// Install or update the plugin; a network configuration of your own is left unchanged
     Install(Directories),
     /// Remove the plugin and its network configuration
     Uninstall(Directories),

@@ -1,8 +1,8 @@
-//! Commands that start the daemon: `weave init`, `join`, `kube` and `restart` (cli.md 4.15, 4.18).
+//! Commands that start the daemon: `weave init`, `join`, `migrate`, `kube` and `restart` (cli.md 4.15, 4.18, 4.20).
 
 use clap::Arg;
 use weave_config::accept_boolean_value;
-use weave_launcher::launch::{self, StartArgs};
+use weave_launcher::launch::{self, Migration, StartArgs};
 
 use crate::terminal::Terminal;
 use crate::{Env, Outcome, out};
@@ -47,6 +47,25 @@ fn only_common(common: &'static [&str]) -> impl Fn(Arg) -> Arg {
     }
 }
 
+/// Replace Weave Net on this host, and keep its options and containers
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Reads options, password, peers, addresses and names from Weave Net's container, and replaces it.\n\
+    If weave doesn't start, Weave Net runs again. See docs/guides/migrating.md.\n\n\
+    Examples:\n  weave-ctl migrate --dry-run\n  weave-ctl migrate\n  weave-ctl migrate --no-fastdp=false"
+)]
+pub(crate) struct MigrateArgs {
+    /// Only print the configuration, and each option that weave can't honour
+    #[arg(long)]
+    dry_run: bool,
+    /// Name of Weave Net's container
+    #[arg(long, value_name = "NAME", default_value = "weave")]
+    container: String,
+    /// Options and peers as for 'weave launch', which override Weave Net's. They come last
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    changes: Vec<String>,
+}
+
 /// Run the daemon of a Kubernetes node, with the other nodes as its peers
 #[derive(Debug, clap::Args)]
 #[command(
@@ -81,6 +100,18 @@ pub(crate) fn init(args: InitArgs, env: &Env) -> Outcome {
 
 pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
     launch::join(args.start, &args.words, env)
+}
+
+pub(crate) fn migrate(mut args: MigrateArgs, env: &Env) -> Outcome {
+    // After a peer, the flag would otherwise count as another peer.
+    args.dry_run |= args.changes.extract_if(.., |word| word == "--dry-run").count() > 0;
+    let migration = Migration::plan(&args.container, &args.changes, env)?;
+    out(&migration.describe());
+    if !args.dry_run {
+        migration.run(env)?;
+        out("weave has replaced Weave Net on this host. Next: weave-ctl doctor\n");
+    }
+    Ok(())
 }
 
 pub(crate) fn kube(args: KubeArgs, env: &Env) -> Outcome {

@@ -117,6 +117,7 @@ enum Command {
     Ls(inspect::LsArgs),
     Man(generated::ManArgs),
     Map(inspect::MapArgs),
+    Migrate(launch::MigrateArgs),
     Move(relocate::MoveArgs),
     Network(network::NetworkArgs),
     Options(options::OptionsArgs),
@@ -234,7 +235,7 @@ fn run(args: &[String], mut env: Env) -> Outcome {
         output::mark_own_command();
     }
     let is_running = || presence::is_running(&env.paths.run_dir);
-    if name != Some("launch") && (!matches!(name, Some("init" | "join")) || is_running()) {
+    if name != Some("launch") && (!matches!(name, Some("init" | "join" | "migrate")) || is_running()) {
         env.follow_daemon();
     }
     if let Some(outcome) = weave_launcher::run_helper(args, &env) {
@@ -323,6 +324,7 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Launch(options) => weave_launcher::launch::launch(*options, env, args),
         Command::Init(args) => launch::init(args, env),
         Command::Join(args) => launch::join(args, env),
+        Command::Migrate(args) => launch::migrate(args, env),
         Command::Invite(args) => block_on(hosts::invite(args, env)),
         Command::Hosts(args) => block_on(inspect::hosts(args, env)),
         Command::Scope(args) => block_on(grant::scope(args, env)),

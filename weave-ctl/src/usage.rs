@@ -48,6 +48,7 @@ pub const OWN: &[&str] = &[
     "logs",
     "ls",
     "map",
+    "migrate",
     "move",
     "network",
     "options",

@@ -133,6 +133,7 @@ impl Config {
 /// Source of random configurations and changes.
 pub(super) struct Dice {
     pub random: Random,
+    seed: u64,
     containers_drawn: usize,
 }
 
@@ -140,6 +141,7 @@ impl Dice {
     pub fn new(seed: u64) -> Self {
         Self {
             random: Random::new(seed),
+            seed,
             containers_drawn: 0,
         }
     }
@@ -172,6 +174,9 @@ impl Dice {
             config.is_trusted = self.random.chance(50);
             config.scope = self.maybe(40, SUBNETS.into_iter().filter(|subnet| is_named(*subnet)));
         }
+        // A scope comes from a token, and the recorded cluster has a password.
+        config.began_as_weave_net =
+            self.seed.is_multiple_of(2) && membership != Membership::Open && config.scope.is_none();
         // An engine and its containers take several times as long to start.
         config.hosts[MEMBER].has_engine = self.random.chance(30);
         for host in &mut config.hosts {

@@ -259,6 +259,8 @@ pub(super) enum Membership {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Config {
     pub membership: Membership,
+    /// Whether the hosts were migrated from Weave Net with a password. The model ignores this, as it must make no difference.
+    pub began_as_weave_net: bool,
     /// Whether the hosts' network is in `--trusted-subnets`, so that the fast path needs no ESP.
     pub is_trusted: bool,
     /// If the member is limited to [`PROJECT`], the subnet of the one named network that it has been granted.

@@ -16,6 +16,8 @@ use crate::random::Random;
 /// Something that a configuration of a seed has when it is probed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
+    /// The hosts began as Weave Net.
+    Migrated,
     /// The hosts share a password.
     Password,
     /// A member without a scope runs a container.
@@ -105,6 +107,7 @@ impl Stage for Rehearsal {
         let is_plain_member = config.membership == Membership::Keys && config.scope.is_none();
         let probes = probes::all(config, &mut Random::new(seed));
         let found = [
+            (Feature::Migrated, config.began_as_weave_net),
             (Feature::Password, config.membership == Membership::Password),
             (
                 Feature::Member,

@@ -11,7 +11,8 @@
 //!
 //! **The reachability test** looks for features that undo each other's protection. A seed draws the launch options of
 //! two hosts: mostly an admin and a member that joins with a token, with or without a scope and `--trusted-subnets`;
-//! sometimes a password, or an open cluster. Then it draws changes: containers (by command, CNI, proxy or plugin; on one or
+//! sometimes a password, or an open cluster. With an even seed, most clusters begin as Weave Net.
+//! Then it draws changes: containers (by command, CNI, proxy or plugin; on one or
 //! two of the default, a named and an internal network; some with Docker's `eth0` or the label `weave.egress`), `expose`,
 //! services, published ports, policies, bandwidth limits, `--allow-source`, names in projects, forwarding, firewalls and
 //! restarts. Those that the member may not make must be refused. With host keys, a revocation comes last. One lab goes

@@ -19,8 +19,8 @@ use super::rules::{Policy, Tier};
 use super::sandboxes::Watch;
 use crate::engine::Engine;
 use crate::lab::{Host, Lab, host_firewall, netns};
-use crate::packets;
 use crate::process::{self, LIMIT, Output, wait_for};
+use crate::{packets, weave_net};
 
 /// With the smallest MTU, no IPv6 fragment is lost to path MTU discovery, which would look like a denial.
 const SMALL_MTU: &str = "sysctl -qw net.ipv6.conf.eth0.mtu=1280";
@@ -78,6 +78,9 @@ impl<'a> Site<'a> {
             site.run(Node::Host(host), &command)?;
         }
         site.wait_connected()?;
+        if site.config.began_as_weave_net {
+            site.finish_migration()?;
+        }
         for host in HOSTS {
             site.create_networks(host)?;
             if site.config.membership == Membership::Keys {
@@ -85,6 +88,20 @@ impl<'a> Site<'a> {
             }
         }
         Ok(site)
+    }
+
+    /// Ends the exposure that the admin has inherited, and moves to host keys if the configuration has them.
+    fn finish_migration(&mut self) -> Result<()> {
+        self.run(
+            Node::Host(ADMIN),
+            &format!("weave-ctl hide {}", weave_net::EXPOSED),
+        )?;
+        if self.config.membership == Membership::Keys {
+            self.commands
+                .push(format!("{}# weave-ctl init; weave-ctl lock", Node::Host(ADMIN)));
+            weave_net::switch_to_keys(self.host(ADMIN))?;
+        }
+        self.wait_connected()
     }
 
     /// Lets a host use the floating addresses of its subnets and those of its machine on the LAN, as it could without keys.
@@ -264,6 +281,11 @@ impl<'a> Site<'a> {
         }
         let launch = format!("weave-ctl launch {own} {shared} --ipalloc-init consensus=2");
         let peer = uplink(1 - host);
+        if self.config.began_as_weave_net {
+            let engine = self.engine.as_ref().filter(|_| host == MEMBER);
+            let migrate = weave_net::leave_behind(this, engine)?;
+            return Ok(format!("{migrate} {own} {shared} {peer} # after Weave Net"));
+        }
         Ok(match self.config.membership {
             Membership::Open => format!("{launch} --allow-inspection {peer}"),
             Membership::Password => format!("WEAVE_PASSWORD=nobody-guesses-these-words {launch} {peer}"),

@@ -83,7 +83,8 @@ fn home_and_cloud() {
 fn leaving_weave_net() {
     Plan::mesh(2).test("guide-migrate", |lab| {
         let scene = Scene::boot(lab, &TWO_HOSTS)?;
-        scene.copy("weave-ctl/compat/src/data/testdata/weavedata.db", "/root")?;
+        scene.copy("tests/data/weave-net/h1.db", "/root")?;
+        scene.copy("tests/data/weave-net/10-weave.conflist", "/root")?;
         scene.prepare("migrating")?;
         follow(&scene, &Page::read("docs/guides/migrating.md")?)
     });

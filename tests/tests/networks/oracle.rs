@@ -16,6 +16,7 @@ use weave_tests::compose::{create_cluster, in_parallel, in_project, start_engine
 use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Host, Plan, Underlay, netns};
 use weave_tests::process::{Fatal, wait_for};
+use weave_tests::weave_net::migrate_cluster;
 
 use matrix::{Deployment, OUTSIDE_PORT};
 use scenario::{HOSTS, PREFIX, Project, Scenario};
@@ -184,15 +185,25 @@ fn check(engines: &mut [Engine<'_>], batch: &[Scenario], admin: &Host, outside: 
 #[test]
 #[ignore = "needs root, Compose 2"]
 fn compose_projects_behave_as_on_one_engine() {
+    compare_with_docker("oracle", migrate_cluster);
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn a_new_cluster_behaves_as_one_engine() {
+    compare_with_docker("oracle-new", create_cluster);
+}
+
+fn compare_with_docker(name: &str, set_up: fn(&Host, &[Engine<'_>]) -> Result<()>) {
     // The lab's firewall would accept traffic between the bridges, whatever Docker's own rules say.
     let plan = Plan::mesh(HOSTS as u8 + 3).without_firewall();
-    plan.underlay(Underlay::Ipv4).test("oracle", |lab| {
+    plan.underlay(Underlay::Ipv4).test(name, |lab| {
         let seeds = seeds().with_context(|| format!("{SEEDS_VARIABLE} must look like 7,20-29"))?;
         let scenarios = Vec::from_iter(seeds.into_iter().map(Scenario::generate));
         let (hosts, [admin, outside]) = lab.hosts().split_last_chunk().context("no host")?;
         let mut engines = start_engines(hosts)?;
         serve_outside(outside, &engines)?;
-        create_cluster(admin, &engines[..HOSTS])?;
+        set_up(admin, &engines[..HOSTS])?;
         for batch in scenarios.chunks(BATCH) {
             in_parallel(&engines, remove_projects)?;
             start(&engines, batch)?;

@@ -86,7 +86,7 @@ const FLAGS: &[(&str, ArgumentKind, FlagAction)] = &[
 pub struct Found {
     /// Warnings about flags that make no difference.
     pub notes: Vec<String>,
-    /// Reason to refuse the launch.
+    /// Reasons to refuse the launch, one on each line.
     pub refused: Option<String>,
 }
 
@@ -116,14 +116,14 @@ pub fn with_other_flags(command: Command) -> Command {
 /// Finds the flags among the parsed arguments, and removes values without effect from `layer`.
 pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
     let mut notes = Vec::new();
-    let mut refused = None;
+    let mut refusals = Vec::new();
     for (name, kind, action) in FLAGS {
         let is_set = match kind {
             Value => matches.get_one::<String>(name).map(|value| !value.is_empty()),
             Boolean => matches.get_one::<bool>(name).copied(),
         };
         match (is_set, action) {
-            (Some(true), Refuse(why)) => refused = Some(format!("--{name}: {why}.")),
+            (Some(true), Refuse(why)) => refusals.push(format!("--{name}: {why}.")),
             (Some(true), Note(why)) => notes.push(format!("WARNING: --{name} has no effect: {why}.")),
             _ => {}
         }
@@ -139,10 +139,11 @@ pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
     }
     let version = matches.get_one::<i64>(MIN_VERSION);
     if !matches!(version, None | Some(1 | 2)) {
-        refused = Some("--min-protocol-version must be in range [1,2]".to_owned());
+        refusals.push("--min-protocol-version must be in range [1,2]".to_owned());
     } else if version == Some(&1) {
         let why = "weave speaks only version 2 of the protocol, which Weave Net 2 speaks as well";
         notes.push(format!("WARNING: --min-protocol-version=1 has no effect: {why}."));
     }
+    let refused = (!refusals.is_empty()).then(|| refusals.join("\n"));
     Found { notes, refused }
 }

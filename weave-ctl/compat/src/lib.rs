@@ -2,6 +2,7 @@
 //! and flags. Scripts and tools depend on these formats byte for byte, so new features belong in `/v1` instead.
 #![forbid(unsafe_code)]
 
+pub mod container;
 pub mod data;
 pub mod flags;
 pub mod http;

@@ -49,6 +49,8 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("nat::a_relay_never_has_the_plain_text", Tier::First),
     ("e2e::kernel", Tier::First),
     ("documents::the_line_for_developers_launches_the_fast_path", Tier::First),
+    // The second tier makes this comparison on a cluster that began as Weave Net.
+    ("networks::oracle::a_new_cluster_behaves_as_one_engine", Tier::Third),
     // Traefik is a large download.
     ("documents::reverse_proxy::traefik_follows_replicas_on_other_hosts", Tier::Third),
     // Fuzzing and soak tests.

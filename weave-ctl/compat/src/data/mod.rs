@@ -170,6 +170,39 @@ pub fn find(data_dir: &Path, ours: PeerName) -> Result<Option<(PathBuf, Legacy)>
     Ok(None)
 }
 
+/// Reads a state file.
+///
+/// # Errors
+/// If it is missing or invalid.
+pub fn load(path: &Path) -> Result<Legacy, LegacyError> {
+    read(path).map_err(|reason| LegacyError {
+        path: path.to_owned(),
+        reason,
+    })
+}
+
+/// Copies a state file to where the next launch imports it.
+///
+/// # Errors
+/// If it can't be read or written.
+pub fn copy_in(source: &Path, data_dir: &Path) -> std::io::Result<()> {
+    let [name, _] = FILE_NAMES;
+    weave_types::file::replace_private(&data_dir.join(name), &std::fs::read(source)?)
+}
+
+/// Returns whether weave has a state of its own, so that a launch would import none.
+///
+/// # Errors
+/// If the store can't be read.
+pub fn is_superseded(data_dir: &Path) -> anyhow::Result<bool> {
+    let file = data_dir.join(weave_store::FILE_NAME);
+    if !file.exists() {
+        return Ok(false);
+    }
+    let stored = weave_store::Store::open(file)?.load()?;
+    Ok(stored.identity.is_some() && stored.flags.get(RETURNED).is_none_or(String::is_empty))
+}
+
 /// Returns the SHA-256 of the state file in hexadecimal, or the text `none` if there is no file.
 #[must_use]
 pub fn fingerprint(data_dir: &Path) -> String {

@@ -4,8 +4,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use serde_json::json;
-use weave_cni::directories::{CONFIG, PORTMAP};
+use serde_json::{Value, json};
+use weave_cni::directories::{CONFIG, PORTMAP, WEAVE_NET_VERSION};
 use weave_types::file::replace_durably;
 
 use super::reset::remove;
@@ -13,6 +13,8 @@ use super::{note, out};
 
 /// Names under which runtimes run the program.
 const PLUGINS: [&str; 2] = ["weave-net", "weave-ipam"];
+/// Name of Weave Net's program, without its version.
+const OLD_PROGRAM: &str = "weave-plugin-";
 /// Network configuration of Weave Net before 2.5.
 const OLD_CONFIG: &str = "10-weave.conf";
 
@@ -21,13 +23,12 @@ const OLD_CONFIG: &str = "10-weave.conf";
 /// # Errors
 /// If this build lacks the plugin, or a file can't be written.
 pub fn install(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
-    let program = weave_embedded::RUNTIME_PLUGIN.bytes().map_err(io::Error::other)?;
-    for name in PLUGINS {
-        replace(&bin_dir.join(name), &program, 0o755)?;
-    }
+    install_program(bin_dir)?;
     remove(&conf_dir.join(OLD_CONFIG))?;
     let config = conf_dir.join(CONFIG);
-    if config.exists() {
+    if let Some(completed) = with_capabilities(&config) {
+        replace(&config, completed.as_bytes(), 0o644)?;
+    } else if config.exists() {
         let config = config.display();
         note(&format!("{config} already exists and was left unchanged"));
     } else {
@@ -43,6 +44,47 @@ pub fn install(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
         ));
     }
     Ok(())
+}
+
+fn install_program(bin_dir: &Path) -> io::Result<()> {
+    let program = weave_embedded::RUNTIME_PLUGIN.bytes().map_err(io::Error::other)?;
+    for name in PLUGINS {
+        replace(&bin_dir.join(name), &program, 0o755)?;
+    }
+    Ok(())
+}
+
+/// Replaces Weave Net's plugin, if it is installed. It knows neither labels nor named networks.
+pub(crate) fn upgrade(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
+    let target = fs::read_link(bin_dir.join(PLUGINS[0])).unwrap_or_default();
+    if !target.to_string_lossy().contains(OLD_PROGRAM) {
+        return Ok(());
+    }
+    note("Replacing Weave Net's CNI plugin:");
+    let config = conf_dir.join(CONFIG);
+    if let Some(completed) = with_capabilities(&config) {
+        replace(&config, completed.as_bytes(), 0o644)?;
+    }
+    install_program(bin_dir)
+}
+
+/// Returns Weave Net's standard configuration with the capabilities of weave's plugin; `None` for any other file. The version
+/// stays, so that Weave Net can still use it.
+fn with_capabilities(file: &Path) -> Option<String> {
+    let mut config: Value = serde_json::from_slice(&fs::read(file).ok()?).ok()?;
+    if config["cniVersion"] != WEAVE_NET_VERSION {
+        return None;
+    }
+    let plugin = config.pointer_mut("/plugins/0")?;
+    if *plugin != json!({"name": "weave", "type": PLUGINS[0], "hairpinMode": plugin["hairpinMode"]}) {
+        return None;
+    }
+    plugin["capabilities"] = capabilities();
+    Some(format!("{config:#}\n"))
+}
+
+fn capabilities() -> Value {
+    json!({"ips": true, "mac": true, "bandwidth": true, "io.kubernetes.cri.pod-annotations": true})
 }
 
 /// Removes the plugin and its network configuration.
@@ -61,7 +103,7 @@ pub fn uninstall(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
     }
     // Binaries of Weave Net 2, to which the names above were links.
     let entries = fs::read_dir(bin_dir).into_iter().flatten().flatten();
-    let old = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("weave-plugin-"));
+    let old = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(OLD_PROGRAM));
     for entry in old {
         remove(&entry.path())?;
     }
@@ -77,7 +119,7 @@ fn default_config() -> String {
             {
                 "type": PLUGINS[0],
                 "hairpinMode": hairpin,
-                "capabilities": {"ips": true, "mac": true, "bandwidth": true, "io.kubernetes.cri.pod-annotations": true},
+                "capabilities": capabilities(),
             },
             {"type": PORTMAP, "capabilities": {"portMappings": true}, "snat": true},
         ],

@@ -98,12 +98,42 @@ pub(super) async fn follow(host: &str, path: &str) -> Result<(Incoming, Connecti
     Ok((response.into_body(), connection))
 }
 
+/// Returns the description of a container.
+///
+/// # Errors
+/// If there is no such container, or the engine is unreachable.
+pub async fn inspect_container<T: DeserializeOwned>(host: &str, name: &str) -> Result<T, DockerError> {
+    get(host, &format!("/containers/{name}/json")).await
+}
+
+/// Change of a container's state.
+#[derive(Clone, Copy, Debug)]
+pub enum Action {
+    Start,
+    Stop,
+    /// Removes a stopped container, but not its volumes.
+    Remove,
+}
+
+/// Changes the state of a container, and waits for the result.
+///
+/// # Errors
+/// If it already has that state, or the engine refuses or is unreachable.
+pub async fn act_on_container(host: &str, name: &str, action: Action) -> Result<(), DockerError> {
+    let (method, suffix) = match action {
+        Action::Start => (Method::POST, "/start"),
+        Action::Stop => (Method::POST, "/stop"),
+        Action::Remove => (Method::DELETE, ""),
+    };
+    send(host, method, &format!("/containers/{name}{suffix}"), None).await
+}
+
 /// Returns whether a container exists, running or not.
 ///
 /// # Errors
 /// If the engine is unreachable, or answers with an error other than 404.
 pub async fn has_container(host: &str, name: &str) -> Result<bool, DockerError> {
-    match get::<serde::de::IgnoredAny>(host, &format!("/containers/{name}/json")).await {
+    match inspect_container::<serde::de::IgnoredAny>(host, name).await {
         Err(DockerError::NotFound(_)) => Ok(false),
         found => found.map(|_| true),
     }

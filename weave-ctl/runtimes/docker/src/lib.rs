@@ -21,7 +21,9 @@ mod tracker;
 pub mod wait_directories;
 mod watcher;
 
-pub use client::{DEFAULT_HOST, DockerError, copy_into, has_container};
+pub use client::{
+    Action, DEFAULT_HOST, DockerError, act_on_container, copy_into, has_container, inspect_container,
+};
 pub use inspect::DockerContainer;
 pub use lookup::{get_from_default_host, has_ended};
 

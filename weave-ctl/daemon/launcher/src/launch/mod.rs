@@ -5,6 +5,7 @@ mod dns;
 mod entry;
 mod flags;
 pub mod layers;
+mod migrate;
 mod options;
 mod password;
 mod plan;
@@ -22,6 +23,7 @@ mod tests;
 pub(super) use entry::wait_for_other_commands;
 pub use entry::{StartArgs, check_invitations, init, join};
 pub use flags::{Flags, LaunchArgs, flag_error, normalised};
+pub use migrate::Migration;
 pub(super) use options::checked;
 pub(super) use weave_config::DEFAULT_RANGE;
 

@@ -1,0 +1,310 @@
+//! `weave migrate`: replaces Weave Net's container by a daemon with the same options and state (cli.md 4.20).
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args as _, FromArgMatches as _};
+use weave_api_types::DnsEntry;
+use weave_client::client::{Client, segment};
+use weave_client::within;
+use weave_cni::directories::{BIN_DIR, CONF_DIR};
+use weave_compat::container::Container;
+use weave_compat::data;
+use weave_config::{Layer, Origin};
+use weave_daemon::options::LaunchOptions;
+use weave_docker::{Action, act_on_container, inspect_container};
+use weave_linux::Netlink;
+use weave_linux::process::lock::Lock;
+use weave_operations::bridges;
+use weave_types::file::replace_private;
+
+use super::flags::{LaunchArgs, flag_error, normalised};
+use super::layers::Layers;
+use super::options::{checked, for_launch};
+use super::{plan, proxy, start};
+use crate::stop::{self, Purpose};
+use crate::{Env, Failure, Outcome, block_on, cni, need_root, note};
+
+/// Address that Weave Net's script gives the proxy by default.
+const PROXY_SOCKET: &str = "unix:///var/run/weave/weave.sock";
+/// Time limit for Weave Net's HTTP interface.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval between checks whether Weave Net has started.
+const POLL: Duration = Duration::from_millis(100);
+const MANUAL: &str = "docs/reference/migration.md describes how to migrate by hand";
+
+/// Migration that has passed all checks, and has changed nothing yet.
+pub struct Migration {
+    old: WeaveNet,
+    args: LaunchArgs,
+    options: LaunchOptions,
+    effective: Layer,
+}
+
+/// The daemon that is replaced.
+struct WeaveNet {
+    /// Address of Docker's API.
+    docker: String,
+    container: String,
+    is_running: bool,
+    db_prefix: String,
+    /// Its options, without the user's changes.
+    flags: Layer,
+}
+
+impl Migration {
+    /// Reads the options of Weave Net's container, and checks them. `changes` are arguments of `launch` that override them.
+    ///
+    /// # Errors
+    /// If weave can't take the container's place.
+    pub fn plan(name: &str, changes: &[String], env: &Env) -> Result<Self, Failure> {
+        need_root()?;
+        if Lock::holder(&env.paths.run_dir).is_some() {
+            bail!(
+                "weave is already running. If Weave Net's container is left, remove it with 'docker rm -f {name}'."
+            );
+        }
+        let docker = checked(&Layers::current(env)?, env)?.docker_api;
+        let container: Container = block_on(async {
+            let inspected = inspect_container(&docker, name).await;
+            inspected.map_err(|why| failure!("cannot find Weave Net's container: {why}. {MANUAL}."))
+        })?;
+        let settings = container.settings();
+        let settings = settings.map_err(|why| failure!("cannot replace the container {name}: {why}."))?;
+        let original = parse(&settings.args)?;
+        let mut old = WeaveNet {
+            docker,
+            container: name.to_owned(),
+            is_running: container.is_running(),
+            db_prefix: settings.db_prefix,
+            flags: original.flags.layer,
+        };
+        let state = data::load(&old.state_file()).map_err(Failure::error)?;
+
+        let mut words = settings.args;
+        words.truncate(words.len() - original.mode.peers.len());
+        words.extend_from_slice(changes);
+        let mut args = parse(&words)?;
+        args.foreground = Some(false);
+        args.mode.resume = false;
+        if args.mode.peers.is_empty() {
+            // Unlike the container's arguments, these include `weave connect` and `weave forget`.
+            args.mode.peers = state.direct_peers;
+        }
+        if args.password.is_none() && args.password_file().is_none() {
+            args.password = container.password();
+            args.mode.no_password |= args.password.is_none();
+        }
+        drop_defaults(&mut args.flags.layer, env)?;
+        let warnings = std::mem::take(&mut args.flags.other.notes);
+        for warning in settings.notes.iter().chain(&warnings) {
+            note(warning);
+        }
+
+        let layers = plan::configure(&mut args, env, None)?.layers;
+        let options = for_launch(&args, &layers, env)?;
+        // Only now is it known whether DOCKER_HOST is Weave Net's proxy, which is about to end.
+        if !options.docker_api.is_empty() {
+            old.docker.clone_from(&options.docker_api);
+        }
+        check_host(&options, &old)?;
+        let effective = layers.effective()?;
+        Ok(Self {
+            old,
+            args,
+            options,
+            effective,
+        })
+    }
+
+    /// Returns weave's configuration, in the syntax of its file. Defaults and the password are left out.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let password = match self.options.password {
+            Some(_) => "yes",
+            None => "none, so anyone who reaches this host can join",
+        };
+        let mut text = format!("# Password: {password}\npeers = {:?}\n", self.options.peers);
+        for (key, entry) in &self.effective.entries {
+            let source = match &entry.origin {
+                _ if key == "peers" => continue,
+                Origin::Default => continue,
+                Origin::CommandLine => String::new(),
+                other => format!("  # {other}"),
+            };
+            text += &format!("{key} = {}{source}\n", entry.value);
+        }
+        text
+    }
+
+    /// Stops Weave Net, starts weave, and removes the container. If weave doesn't start, Weave Net runs again.
+    ///
+    /// # Errors
+    /// If a step fails.
+    pub fn run(mut self, env: &Env) -> Outcome {
+        let old = &self.old;
+        let data_dir = &self.options.paths.data_dir;
+        let names = old.save_names(data_dir, env)?;
+        if old.is_running {
+            old.act(Action::Stop)?;
+        }
+        self.args.is_quiet = true;
+        let copied = data::copy_in(&old.state_file(), data_dir);
+        let copied =
+            copied.map_err(|why| failure!("cannot copy Weave Net's data to {}: {why}", data_dir.display()));
+        if let Err(failure) = copied.and_then(|()| start::launch(self.args, env, &[])) {
+            // With this status, a concurrent command has started the daemon.
+            if !old.is_running || failure.code == start::RUNNING {
+                return Err(failure);
+            }
+            failure.print();
+            old.resume(data_dir, env)?;
+            if block_on(within(TIMEOUT, old.restore_names(&names, env))).is_err() {
+                note("WARNING: Weave Net has not taken its DNS names back: repeat any 'weave dns-add'.");
+            }
+            bail!("weave did not start, so Weave Net runs again.");
+        }
+        // Docker would start the container at the next boot.
+        let removed = old.act(Action::Remove);
+        if let Err(why) = cni::upgrade(Path::new(CONF_DIR), Path::new(BIN_DIR)) {
+            note(&format!("WARNING: {why}. Run 'weave-ctl cni install'."));
+        }
+        removed.map_err(|failure| {
+            failure!(
+                "{}\nweave is running. Finish with 'docker rm {}'.",
+                failure.text,
+                old.container
+            )
+        })
+    }
+}
+
+impl WeaveNet {
+    fn state_file(&self) -> PathBuf {
+        format!("{}data.db", self.db_prefix).into()
+    }
+
+    fn act(&self, action: Action) -> Outcome {
+        let name = &self.container;
+        block_on(async {
+            let done = act_on_container(&self.docker, name, action).await;
+            done.map_err(|why| failure!("Docker has failed on the container {name}: {why}"))
+        })
+    }
+
+    fn control_address(&self) -> Option<&str> {
+        let address = self.flags.value("http-addr")?.as_str()?;
+        (self.is_running && !address.is_empty()).then_some(address)
+    }
+
+    /// Saves the report for the daemon to import, because Weave Net has its DNS names only in memory. Returns this host's.
+    fn save_names(&self, data_dir: &Path, env: &Env) -> Result<Vec<DnsEntry>, Failure> {
+        let Some(address) = self.control_address() else {
+            return Ok(Vec::new());
+        };
+        let client = Client::new(address, &env.paths.run_dir).without_waiting();
+        let report = block_on(within(TIMEOUT, client.report())).map_err(|_| {
+            failure!(
+                "Weave Net doesn't answer at {address}, so nothing was changed. To migrate without the names of \
+                 'weave dns-add', run 'docker stop {}' first.",
+                self.container
+            )
+        })?;
+        let file = data_dir.join(data::names::FILE_NAME);
+        let text = serde_json::to_vec(&report).map_err(Failure::error)?;
+        replace_private(&file, &text).map_err(|why| failure!("cannot write {}: {why}", file.display()))?;
+        let mut names = report.dns.unwrap_or_default().entries;
+        names.retain(|name| name.tombstone == 0 && name.origin == report.router.name);
+        Ok(names)
+    }
+
+    /// Registers names again, as soon as the restarted Weave Net answers.
+    async fn restore_names(&self, names: &[DnsEntry], env: &Env) -> Outcome {
+        let Some(address) = self.control_address() else {
+            return Ok(());
+        };
+        let client = Client::new(address, &env.paths.run_dir).without_waiting();
+        while !start::daemon_responds(&client).await {
+            tokio::time::sleep(POLL).await;
+        }
+        for name in names {
+            let path = format!("/name/{}/{}", segment(&name.container_id), name.address);
+            client.call("PUT", &path, &[("fqdn", &name.hostname)]).await?;
+        }
+        Ok(())
+    }
+
+    /// Undoes what a failed launch has changed, and starts the container.
+    fn resume(&self, data_dir: &Path, env: &Env) -> Outcome {
+        let mut env = env.clone();
+        env.paths.data_dir = data_dir.to_owned();
+        env.no_fastdp = self.flags.value("no-fastdp").is_some_and(|value| *value == true);
+        let db_prefix = Some(self.db_prefix.as_str());
+        block_on(stop::stop(Purpose::WeaveNet { db_prefix }, &env))?;
+        self.act(Action::Start)
+    }
+}
+
+fn parse(words: &[String]) -> Result<LaunchArgs, Failure> {
+    let command = LaunchArgs::augment_args(clap::Command::new("launch").no_binary_name(true));
+    let matches = command.try_get_matches_from(normalised(words));
+    let args = matches.and_then(|matches| LaunchArgs::from_arg_matches(&matches));
+    args.map_err(|error| flag_error(&error, "migrate"))
+}
+
+/// Removes the defaults that Weave Net's script spells out. As flags, they would override the configuration file for good, and
+/// turn off what weave chooses by itself.
+fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
+    let otherwise = Layers::current(env)?.effective()?;
+    let text = |key: &str| flags.entries.get(key).map(weave_config::Entry::text);
+    let docker_bridge = text("docker-bridge").unwrap_or_default();
+    let docker_address = block_on(bridges::address(&docker_bridge, env)).ok();
+    let resolv_conf = Path::new("/etc/resolv.conf").canonicalize().ok();
+    flags.entries.retain(|key, entry| {
+        let Some(default) = otherwise
+            .entries
+            .get(key)
+            .filter(|other| other.origin == Origin::Default)
+        else {
+            return true;
+        };
+        let given = entry.text();
+        let is_implied = match key.as_str() {
+            "plugin" | "proxy" => entry.value == true,
+            "proxy-listen" => given == PROXY_SOCKET && env.docker.client_is_local(),
+            "dns-listen-address" => docker_address.is_some_and(|address| given == format!("{address}:53")),
+            "resolv-conf" => resolv_conf.as_deref() == Some(Path::new(&given)),
+            _ => false,
+        };
+        !is_implied && entry.value != default.value
+    });
+    Ok(())
+}
+
+/// Finds obstacles on this host while Weave Net still runs.
+fn check_host(options: &LaunchOptions, old: &WeaveNet) -> Outcome {
+    proxy::check_tls(&options.proxy, &options.docker_api)?;
+    let bridge = block_on(async {
+        Ok(Netlink::current()
+            .await?
+            .find_link(&options.config.weave_bridge)
+            .await?)
+    })?;
+    if bridge.is_some_and(|link| link.kind.as_deref() != Some("bridge")) {
+        bail!("--no-bridged-fastdp: there is no bridge that weave could adopt. {MANUAL}.");
+    }
+    let data_dir = &options.paths.data_dir;
+    let was_interrupted = !old.is_running && data::has_data(data_dir);
+    if data::is_superseded(data_dir).map_err(Failure::error)? && !was_interrupted {
+        bail!(
+            "{} has data of an earlier run of weave, which would be used instead of Weave Net's. Move that directory away.",
+            data_dir.display()
+        );
+    }
+    if old.control_address().is_none() && options.dns.is_some() {
+        note(
+            "WARNING: Weave Net can't be asked for its DNS names, so repeat any 'weave dns-add' afterwards.",
+        );
+    }
+    Ok(())
+}
