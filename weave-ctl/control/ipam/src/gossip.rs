@@ -22,7 +22,7 @@ use super::versions::Announced;
 /// Placeholder for queued gossip, which is encoded from the current state when it is sent.
 struct CurrentState;
 
-/// Range that nobody owns. A request for it asks only for an answer.
+/// Range that nobody uses. A request for it asks only for an answer.
 pub(super) const NOWHERE: Range = Range { start: 0, end: 1 };
 
 /// Minimum time between two log lines about unusable messages.
@@ -212,11 +212,16 @@ impl Allocator {
         let must_wait = self.in_conflict(from)
             || self.is_paused()
             || !self.knows_terms_of(from)
-            || !self.is_in_demand(range)
+            || range != NOWHERE && !self.is_in_demand(range)
             || range.size() > 1 && self.awaits_claims()
             || self.lifecycle.read_only
             || !self.is_synchronised(out);
         if self.ring.is_empty() || from == self.config.name || must_wait {
+            return;
+        }
+        // With host keys the ring covers that address, but it must not be granted.
+        if range == NOWHERE && self.has_host_keys() {
+            let _ = self.send(out, from, &Unicast::SpaceDenied(range));
             return;
         }
         // The requester has yet to hear of the new owner, whom it then asks.
