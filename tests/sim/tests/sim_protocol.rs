@@ -5,10 +5,15 @@ use std::path::Path;
 
 use data_encoding::BASE64;
 use serde_json::{Value, json};
+use weave_membership::members::Members;
 use weave_membership::roster::setting::Setting;
 use weave_membership::roster::token::Token;
 use weave_membership::roster::{Credentials, Hex, Purpose};
+use weave_mesh::core::Input;
 use weave_mesh::handshake::DIALECT;
+use weave_mesh::host_records;
+use weave_mesh::message::{Envelope, Message};
+use weave_mesh::signing::Subject;
 use weave_networks::Request;
 use weave_node::{Output, Save};
 use weave_sim::{ClientRequest, Daemon, Process as _, World, name};
@@ -117,5 +122,58 @@ fn an_unknown_field_voids_only_a_record_that_gives_rights() {
         assert!(counts(&record), "{record}");
         record["until"] = json!(1);
         assert_eq!(counts(&record), is_tolerated, "{record}");
+    }
+}
+
+#[test]
+fn every_channel_of_json_records_relays_the_fields_of_later_versions() {
+    let mut world = World::with_members(1, (4, 0), 32);
+    world.run(30);
+    let ours = world.nodes[0].saved_credentials().unwrap();
+    let members = Members::new(ours.clone());
+    let later = |mut record: Value| {
+        record["later"] = json!({"field": 1});
+        record
+    };
+    let of_host = |subject, record| host_records::encode(&later(record), subject, Some(&members));
+    let signed = |purpose, record| ours.key.sign(purpose, &later(record));
+    let (peer, version) = (name(0), 1_u64 << 60);
+    let range = world.nodes[0].node().allocator().unwrap().managed()[0].range();
+    let revoked = world.nodes[3].saved_credentials().unwrap().key.public();
+
+    let networks = json!({"peer": peer, "version": version, "nickname": "", "uses": [], "occupied": []});
+    let multicast = json!({"peer": peer, "version": version, "uid": 1, "groups": []});
+    let endpoints = json!({"endpoints": {"bucket": 0, "endpoints": [], "run": 1}});
+    let policy = json!({"origin": peer, "version": version, "content": endpoints});
+    let delegation =
+        json!({"of": range, "kind": "delegation", "assignments": [[range.start + 9, 1, name(2), 7, null]]});
+    let revocation = json!({"kind": "revoke", "key": revoked, "keeps": []});
+    for (channel, line) in [
+        (weave_networks::CHANNEL, of_host(Subject::Networks, networks)),
+        (
+            weave_node::multicast::CHANNEL,
+            of_host(Subject::Multicast, multicast),
+        ),
+        (weave_policy::gossip::CHANNEL, signed(Purpose::Policy, policy)),
+        (
+            weave_ipam::delegations::CHANNEL,
+            signed(Purpose::Addresses, delegation),
+        ),
+        (weave_node::trust::CHANNEL, signed(Purpose::Roster, revocation)),
+    ] {
+        world.nodes[1].transcript = Some(Vec::new());
+        let message = Message::Gossip(Envelope {
+            channel: channel.to_owned(),
+            source: peer,
+            payload: line.clone().into_bytes(),
+        });
+        let conn = world.nodes[1].node().mesh().connection_to(peer).unwrap();
+        world.input(1, Input::Received { conn, message });
+        world.run(5);
+        let mut sent = world.nodes[1].transcript.iter().flatten();
+        assert!(
+            sent.any(|body| String::from_utf8_lossy(body).contains(&line)),
+            "{channel}"
+        );
     }
 }

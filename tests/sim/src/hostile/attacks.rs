@@ -282,19 +282,12 @@ impl Run {
         } else {
             network = "guest";
         }
-        // The signature covers the fields in the order of their declaration.
-        let definition =
-            format!(r#""created":0,"network":{{"name":"{network}","subnet":"{subnet}","internal":false}}"#);
-        let (uses, confirmed) = (
-            format!(r#"[{{{definition},"holders":["user"]}}]"#),
-            format!("[{{{definition}}}]"),
-        );
+        let network = json!({"name": network, "subnet": subnet, "internal": false});
+        let uses = json!([{"created": 0, "network": network, "holders": ["user"]}]);
         let (peer, version) = (self.any_origin(), self.late_version());
-        let signed = format!(r#"["{peer}","host",{version},{uses},[],{confirmed}]"#);
-        let signature = json!(self.sign(Subject::Networks, signed.as_bytes()));
-        let line = format!(
-            r#"{{"peer":"{peer}","nickname":"host","version":{version},"uses":{uses},"occupied":[],"confirmed":{confirmed},"signature":{signature}}}"#
-        );
+        let record = json!({"peer": peer, "version": version, "nickname": "host", "uses": uses, "occupied": [], "confirmed": uses});
+        let keys = Members::new(self.world.nodes[self.hostile].saved_credentials().unwrap());
+        let line = weave_mesh::host_records::encode(&record, Subject::Networks, Some(&keys));
         self.deliver(weave_networks::CHANNEL, line.into_bytes())
     }
 

@@ -35,7 +35,7 @@ fn wait_session(net: &mut Net, expected: Option<bool>) {
 fn forge(net: &mut Net, message: &weave_paths::message::Message) {
     let text = json!(message).to_string();
     let envelope = Envelope {
-        channel: "weave-distant".to_owned(),
+        channel: "weave-paths".to_owned(),
         source: name(B),
         payload: text.into(),
     };

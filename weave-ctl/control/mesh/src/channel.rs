@@ -26,7 +26,7 @@ pub struct Rejected(pub String);
 pub type Relayed = Result<Option<GossipData>, Rejected>;
 
 /// Name of the channel for messages about paths (wire.md 14.2), which has a relay limit of its own.
-pub const PATHS_CHANNEL: &str = "weave-distant";
+pub const PATHS_CHANNEL: &str = "weave-paths";
 
 /// Reasons why a unicast cannot be sent (wire.md 4.6).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

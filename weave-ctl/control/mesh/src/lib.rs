@@ -98,6 +98,7 @@ pub mod gob;
 pub mod gossip;
 pub mod handshake;
 pub mod heartbeats;
+pub mod host_records;
 mod ipv6_address;
 pub mod message;
 pub mod name_claim;

@@ -59,7 +59,7 @@ pub trait RecordSet {
     }
 }
 
-fn pass_on(unannounced: &mut Keys, keys: Keys) -> Option<GossipData> {
+pub(crate) fn pass_on(unannounced: &mut Keys, keys: Keys) -> Option<GossipData> {
     unannounced.extend(&keys);
     (!keys.is_empty()).then(|| Arc::new(keys) as GossipData)
 }

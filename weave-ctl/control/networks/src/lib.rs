@@ -28,7 +28,7 @@ mod requests;
 mod reserve;
 mod table;
 
-pub use channel::{CHANNEL, Record};
+pub use channel::CHANNEL;
 pub use error::{NetworkError, check_allocation, check_claim};
 pub use registry::{Config, Registry};
 pub use requests::{Answer, Request};

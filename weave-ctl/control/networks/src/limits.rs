@@ -98,15 +98,15 @@ impl Limits {
         let host = self.members.get(record.peer)?;
         let mut record = record.clone();
         let mut fits = self.quota(host);
-        record.nickname.clone_from(&host.nickname);
-        record.uses.sort_by_key(|used| used.definition.created);
-        record.uses.retain(|used| {
+        record.content.nickname.clone_from(&host.nickname);
+        record.content.uses.sort_by_key(|used| used.definition.created);
+        record.content.uses.retain(|used| {
             let network = &used.definition.network;
             host.may_use_network(network.name.as_str()) && fits(network.subnet)
         });
-        record.occupied.retain(|subnet| fits(*subnet));
+        record.content.occupied.retain(|subnet| fits(*subnet));
         if host.role != Role::Admin {
-            record.confirmed.clear();
+            record.content.confirmed.clear();
         }
         Some(record)
     }

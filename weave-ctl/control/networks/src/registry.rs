@@ -20,7 +20,7 @@ use weave_types::network::{
 };
 
 use crate::arbiter::Arbiter;
-use crate::channel::{Definition, Message, Record, Records};
+use crate::channel::{Definition, Message, Record, Records, Usage};
 use crate::holds::Holds;
 use crate::limits::Limits;
 use crate::pool::{Pool, Subnets, is_subnet};
@@ -172,10 +172,10 @@ pub struct Registry {
 impl Registry {
     /// Creates the registry from the records that [`Self::take_unsaved`] has returned.
     #[must_use]
-    pub fn new(now: Now, config: Config, saved: Vec<Record>) -> Self {
+    pub fn new(now: Now, config: Config, saved: &[String]) -> Self {
         let records = Records::new(config.name, config.nickname.clone(), saved);
         let mut registry = Self {
-            holds: Holds::new(&records.own().uses),
+            holds: Holds::new(&records.hosts.own().uses),
             records,
             config,
             requests: Requests::default(),
@@ -220,10 +220,10 @@ impl Registry {
     }
 
     /// Returns the records to save, with `None` for those to remove.
-    pub fn take_unsaved(&mut self) -> Vec<(PeerName, Option<Record>)> {
+    pub fn take_unsaved(&mut self) -> Vec<(PeerName, Option<String>)> {
         let hosts = std::mem::take(&mut self.unsaved).into_iter();
         hosts
-            .map(|peer| (peer, self.records.get(peer).cloned()))
+            .map(|peer| (peer, self.records.hosts.line(peer).map(str::to_owned)))
             .collect()
     }
 
@@ -283,7 +283,7 @@ impl Registry {
 
     /// Runs the periodic tasks. Must be called every few seconds.
     pub fn tick(&mut self, out: &mut dyn ChannelContext) {
-        self.records.tick(out);
+        self.records.hosts.tick(out);
         self.poll_at = Some(out.now());
     }
 
@@ -334,7 +334,8 @@ impl Registry {
 
     /// Takes back the networks of containers that have outlived this host's data.
     fn recover(&mut self, now: Now, allocator: &Allocator) {
-        for used in self.records.take_recovered().into_iter().take(MAX_NETWORKS) {
+        let earlier = self.records.hosts.take_overtaken().unwrap_or_default();
+        for used in earlier.uses.into_iter().take(MAX_NETWORKS) {
             let subnet = used.definition.network.subnet;
             let is_valid = self.config.accepts(&self.table, subnet);
             if is_valid && allocator.addresses_in_use().any(|cidr| cidr.network() == subnet) {
@@ -390,16 +391,17 @@ impl Registry {
             .all()
             .iter()
             .filter(|entry| is_admin && entry.state == State::Active);
-        self.records.set_own(
-            out,
-            self.holds.uses(),
+        let usage = Usage {
+            nickname: self.config.nickname.clone(),
+            uses: self.holds.uses(),
             occupied,
-            active.map(Definition::from).collect(),
-        );
+            confirmed: active.map(Definition::from).collect(),
+        };
+        self.records.hosts.set_own(out, usage);
     }
 
     fn update_table(&mut self, now: Now) {
-        let changed = self.records.take_changed();
+        let changed = self.records.hosts.take_changed();
         if !changed.is_empty() {
             self.unsaved.extend(changed);
             self.rebuild_table();
@@ -416,13 +418,13 @@ impl Registry {
             Some(limits) if !self.is_own(record) => limits.credible(record).map(Cow::Owned),
             _ => Some(Cow::Borrowed(record)),
         };
-        let records = Vec::from_iter(self.records.all().filter_map(credible));
+        let records = Vec::from_iter(self.records.hosts.all().filter_map(credible));
         let has_host_keys = self.limits.is_some();
         let empty = self.config.table(has_host_keys, Vec::new());
         let accepts = |subnet| self.config.accepts(&empty, subnet);
         let entries = table::entries(records.iter().map(AsRef::as_ref), accepts, self.config.name);
         let subnets = entries.iter().map(|entry| entry.network.subnet);
-        let occupied = records.iter().flat_map(|record| &record.occupied);
+        let occupied = records.iter().flat_map(|record| &record.content.occupied);
         self.taken = Arc::new(subnets.chain(occupied.copied()).collect());
         let table = self.config.table(has_host_keys, entries);
         if table != *self.table {

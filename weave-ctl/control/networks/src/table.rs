@@ -19,11 +19,11 @@ pub(crate) fn entries<'a>(
     let mut entries: BTreeMap<&Network, Entry> = BTreeMap::new();
     let mut confirmed: BTreeMap<&Network, i64> = BTreeMap::new();
     for record in records {
-        for Definition { created, network } in &record.confirmed {
+        for Definition { created, network } in &record.content.confirmed {
             let oldest = confirmed.entry(network).or_insert(*created);
             *oldest = (*oldest).min(*created);
         }
-        for used in &record.uses {
+        for used in &record.content.uses {
             let network = &used.definition.network;
             let entry = entries.entry(network).or_insert_with(|| Entry {
                 network: network.clone(),
@@ -35,7 +35,7 @@ pub(crate) fn entries<'a>(
             entry.created = entry.created.min(used.definition.created);
             entry.users.push(User {
                 peer: record.peer,
-                nickname: sanitize::printable(record.nickname.as_bytes()).into_owned(),
+                nickname: sanitize::printable(record.content.nickname.as_bytes()).into_owned(),
                 holders: used.holders.clone(),
             });
             if record.peer == own {

@@ -1,4 +1,4 @@
-//! Gossip channel `weave-distant` (wire.md 14.2, 14.5): messages between indirect peers, and the notice that the cluster has
+//! Gossip channel `weave-paths` (wire.md 14.2, 14.5): messages between indirect peers, and the notice that the cluster has
 //! hosts which know nothing of them.
 
 use std::sync::Arc;

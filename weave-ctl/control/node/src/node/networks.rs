@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use weave_networks::{CHANNEL, Config, Record, Registry, Request};
+use weave_networks::{CHANNEL, Config, Registry, Request};
 use weave_types::network::Networks;
 
 use super::Node;
@@ -27,8 +27,8 @@ pub(super) fn restore(
         default_subnet: addresses.default_subnet,
         ipv6: config.ipv6,
     };
-    let records = saved.prefixed::<Record>(PREFIX)?.into_values().collect();
-    Ok(Some(Registry::new(time.now, settings, records)))
+    let records = Vec::from_iter(saved.prefixed::<String>(PREFIX)?.into_values());
+    Ok(Some(Registry::new(time.now, settings, &records)))
 }
 
 impl Node {
@@ -117,7 +117,7 @@ impl Node {
             self.out.push(Output::Networks(table));
         }
         for (peer, record) in registry.take_unsaved() {
-            let value = record.and_then(|record| serde_json::to_value(record).ok());
+            let value = record.map(serde_json::Value::String);
             self.saving.update([(format!("{PREFIX}{peer}"), value)]);
         }
         for (id, answer) in registry.take_answers() {
