@@ -198,15 +198,8 @@ fn port_53_stays_free_after_init_and_conflicts_are_named() {
         host.sh("docker stop pihole; nft delete table ip weave-dns")?;
         wait_answer(host.netns(), GATEWAY)?;
 
-        // The standby process answers as long as containers depend on the port, also after its own crash.
+        // The standby process answers as long as containers depend on the port.
         weave(&["stop"])?;
-        wait_standby_answer(host)?;
-        // The process ID is one of the engine's PID namespace.
-        let standby = "$(cat $WEAVE_RUN_DIR/weave-standby.pid)";
-        wait_for("the spare process", LIMIT, || {
-            world.engine.sh(&format!("pgrep -P {standby}")).map(Some)
-        })?;
-        world.engine.sh(&format!("kill -KILL {standby}"))?;
         wait_standby_answer(host)?;
         host.sh("docker kill args later")?;
 

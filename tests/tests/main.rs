@@ -75,7 +75,6 @@ mod proxy_listeners;
 mod reachability;
 mod reconcile;
 mod reconnect;
-mod relocate;
 mod resolve;
 mod restart;
 mod ring_conflict;

@@ -375,34 +375,6 @@ fn a_resolver_that_keeps_its_socket_outlives_every_daemon() {
     });
 }
 
-#[test]
-#[ignore = "needs root"]
-fn a_standby_process_that_fails_after_stop_is_replaced() {
-    Plan::mesh(1).test("pluginspare", |lab: &Lab| {
-        let engine = Engine::start(lab.host(1)?)?;
-        launch(&[&engine], &[])?;
-        engine.run("app", "weave")?;
-        engine.weave(&["stop"])?.ok()?;
-        let spare = || engine.sh(&format!("pgrep -P {STANDBY}"));
-        let hung = wait_for("the spare process", LIMIT, || spare().map(Some))?;
-        engine.sh(&format!("kill -STOP {hung}"))?;
-        wait_for("another spare process", LIMIT, || {
-            Ok((spare()? != hung).then_some(()))
-        })?;
-        for signal in ["STOP", "KILL"] {
-            wait_for("the spare process", LIMIT, || spare().map(Some))?;
-            let failed = engine.sh(&format!("echo {STANDBY}; kill -{signal} {STANDBY}"))?;
-            wait_for("another standby process", LIMIT, || {
-                let current = engine.sh("cat $WEAVE_RUN_DIR/weave-standby.pid")?;
-                Ok((current != failed).then_some(()))
-            })?;
-            let refused = engine.docker(&["restart", "--time=0", "app"])?.fails_with(1)?;
-            ensure!(refused.contains("weave doctor"), "{refused}");
-        }
-        Ok(())
-    });
-}
-
 /// Nobody restarts this daemon, so Docker's commands return only if the standby process answers.
 #[test]
 #[ignore = "needs root"]

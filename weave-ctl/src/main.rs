@@ -30,7 +30,6 @@ mod policy;
 mod proxy_env;
 mod ps;
 mod query;
-mod relocate;
 mod remote_docker;
 mod reset;
 mod run;
@@ -118,7 +117,6 @@ enum Command {
     Man(generated::ManArgs),
     Map(inspect::MapArgs),
     Migrate(launch::MigrateArgs),
-    Move(relocate::MoveArgs),
     Network(network::NetworkArgs),
     Options(options::OptionsArgs),
     Password(password::PasswordArgs),
@@ -365,7 +363,6 @@ fn dispatch(command: Command, env: &Env, args: &[String]) -> Outcome {
         Command::Hide(options) => block_on(expose::hide(options, env)),
         Command::Network(args) => block_on(network::network(args, env)),
         Command::Service(args) => block_on(service::service(args, env)),
-        Command::Move(args) => block_on(relocate::relocate(args, env)),
         Command::Run(options) => run::run(&options, env),
         Command::Ps(options) => read(ps::ps(options, env)),
         Command::Setup(_) => bridges::setup(),

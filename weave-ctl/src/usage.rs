@@ -49,7 +49,6 @@ pub const OWN: &[&str] = &[
     "ls",
     "map",
     "migrate",
-    "move",
     "network",
     "options",
     "password",

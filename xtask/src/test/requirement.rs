@@ -24,7 +24,6 @@ pub enum Requirement {
     Helm,
     Cnitool,
     Compose2,
-    Criu,
     Dpkg,
     LegacyIptables,
     MeshLibrary,
@@ -36,7 +35,7 @@ pub enum Requirement {
 }
 
 impl Requirement {
-    const ALL: [Self; 18] = [
+    const ALL: [Self; 17] = [
         Self::Root,
         Self::Bpf,
         Self::Esp,
@@ -46,7 +45,6 @@ impl Requirement {
         Self::Helm,
         Self::Cnitool,
         Self::Compose2,
-        Self::Criu,
         Self::Dpkg,
         Self::LegacyIptables,
         Self::MeshLibrary,
@@ -82,7 +80,6 @@ impl Requirement {
             Self::Helm => "Helm",
             Self::Cnitool => "cnitool",
             Self::Compose2 => "Compose 2",
-            Self::Criu => "CRIU",
             Self::Dpkg => "dpkg",
             Self::LegacyIptables => "iptables-legacy",
             Self::MeshLibrary => "Weave Net's mesh library",
@@ -126,8 +123,6 @@ impl Requirement {
             Self::ProvisioningTools => &built(crate::provisioning::ARCHIVE),
             Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
             Self::Traefik => &built("tools/traefik/bin/traefik"),
-            // CRIU tests TCP repair on the loopback interface.
-            Self::Criu => "ip link set lo up && criu check",
             Self::Dpkg => "test -e /var/lib/dpkg/status",
             Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
             Self::MeshLibrary => "go version && test -d /usr/share/gocode/src/github.com/weaveworks/mesh",
@@ -148,7 +143,6 @@ impl Requirement {
             Self::Schemathesis => "run the tests with access to PyPI",
             Self::Traefik => "install micromamba",
             Self::Compose2 => "install Docker's Compose plugin",
-            Self::Criu => "install a version that supports this kernel",
             Self::Promtool => "install Prometheus",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",
             Self::Cnitool | Self::Dpkg | Self::MeshLibrary | Self::Podman4 | Self::ProvisioningTools => {

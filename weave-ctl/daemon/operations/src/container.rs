@@ -9,7 +9,7 @@ use weave_endpoints::{Error, Record};
 use weave_linux::NetError;
 use weave_linux::container::{self, Container};
 
-use super::relocate::podman;
+use super::podman;
 use super::{Env, Failure};
 
 /// Running container.

@@ -17,8 +17,8 @@ pub mod expose;
 mod names;
 pub mod network;
 mod owner;
+mod podman;
 pub mod ps;
-pub mod relocate;
 pub mod service;
 mod subnets;
 

@@ -50,7 +50,6 @@ pub mod range_change;
 pub mod raw_netlink;
 pub mod redirect;
 pub mod resolv_conf;
-pub mod restore_guard;
 pub mod routes;
 pub mod secondary;
 pub mod service;

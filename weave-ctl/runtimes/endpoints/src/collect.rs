@@ -7,14 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use weave_linux::{container, namespaces, restore_guard};
+use weave_linux::{container, namespaces};
 
 use crate::{Endpoints, Error, Record, Request, Runtime, Slot};
 
 /// Delay before addresses are released, so that a restarted container gets the same ones.
 const GRACE: Duration = Duration::from_secs(30);
-/// Time for which `weave move` may reserve the addresses of an arriving container.
-const RESERVATION: Duration = Duration::from_secs(600);
 /// Interval between checks, which also make up for lost notifications.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Delay after a notification, as deletions come in groups.
@@ -131,21 +129,17 @@ impl Endpoints {
         // Listing the namespaces reads all of `/proc`, so it is done at most once, and only if an owner needs it.
         let listed = tokio::sync::OnceCell::new();
         for (owner, _) in self.control().owners().await? {
-            let limit = match owner.as_str() {
-                _ if recorded.contains(&owner) => None,
-                name if name.starts_with(&restore_guard::owner("")) => Some(RESERVATION),
-                name if name.starts_with("netns:") => {
-                    container::resolve(name).and_then(Result::err).map(|_| GRACE)
-                }
+            let is_gone = match owner.as_str() {
+                _ if recorded.contains(&owner) => false,
+                name if name.starts_with("netns:") => matches!(container::resolve(name), Some(Err(_))),
                 name if name.starts_with("netns-") => {
                     let all = listed.get_or_init(namespaces::all).await;
-                    let exists = all.iter().any(|found| container::anonymous_id(found.id) == name);
-                    (!exists).then_some(GRACE)
+                    all.iter().all(|found| container::anonymous_id(found.id) != name)
                 }
-                _ => None,
+                _ => false,
             };
-            if let Some(limit) = limit
-                && missing.has_lasted(owner.clone(), limit)
+            if is_gone
+                && missing.has_lasted(owner.clone(), GRACE)
                 && let Some(slot) = self.try_lock(&owner).filter(|slot| slot.record().is_none())
             {
                 tokio::spawn(slot.collect(None));

@@ -16,7 +16,6 @@ pub(crate) mod host_dns;
 mod link;
 mod process;
 mod schedule;
-mod spare;
 
 use std::io;
 use std::os::unix::process::CommandExt as _;

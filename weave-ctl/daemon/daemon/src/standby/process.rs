@@ -18,7 +18,6 @@ use weave_types::paths::Paths;
 use super::channel::{self, Channel, FileId, Reply, Request};
 use super::holder::{Creator, Holder};
 use super::schedule::Daemon;
-use super::spare::{self, Spare};
 use super::{STANDBY, descriptor_store, host_dns};
 
 const TICK: Duration = Duration::from_millis(500);
@@ -34,7 +33,6 @@ struct Standby {
     /// Whether systemd runs this process, and decides when it ends.
     is_service: bool,
     holder: Mutex<Holder>,
-    spare: Mutex<Option<Spare>>,
     /// Signals that the daemon may have left sockets to this process.
     is_needed: Notify,
 }
@@ -51,12 +49,6 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
     crate::logging::init(LevelFilter::INFO, weave_config::LogFormat::Text, None);
     crate::raise_file_limit()?;
     STANDBY.set_process_name();
-    let predecessor = spare::watched_process();
-    if let Some(watched) = predecessor
-        && !spare::wait_for_failure(&paths, watched)?
-    {
-        return Ok(());
-    }
     // After a reboot, a stale PID file may name this process.
     if STANDBY.recorded_pid(&paths.run_dir) != Some(std::process::id().cast_signed()) {
         STANDBY.end(&paths.run_dir);
@@ -66,13 +58,9 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
         .build()?;
     let _context = runtime.enter();
     let mut terminated = signal(SignalKind::terminate())?;
-    let mut holder = initial_sockets(&paths, plugin_dir)?;
-    if predecessor.is_some() {
-        holder.disconnect(Daemon::Stopped);
-    }
+    let holder = initial_sockets(&paths, plugin_dir)?;
     let standby = Arc::new(Standby {
         holder: Mutex::new(holder),
-        spare: Mutex::default(),
         is_needed: Notify::new(),
         is_service: weave_docker::service::is_awaited(),
         paths,
@@ -104,7 +92,6 @@ pub fn run(paths: Paths, plugin_dir: &Path) -> anyhow::Result<()> {
             }
         }
     });
-    *lock(&standby.spare) = None;
     Ok(())
 }
 
@@ -146,7 +133,6 @@ impl Standby {
         let mut holder = lock(&self.holder);
         holder.advance(elapsed);
         self.exit_if_finished(&mut holder);
-        self.update_spare(holder.daemon);
     }
 
     fn exit_if_finished(&self, holder: &mut Holder) {
@@ -155,23 +141,7 @@ impl Standby {
         }
     }
 
-    fn update_spare(&self, daemon: Daemon) {
-        let mut spare = lock(&self.spare);
-        if self.is_service || daemon != Daemon::Stopped {
-            *spare = None;
-            return;
-        }
-        if let Some(running) = spare.as_mut()
-            && running.heartbeat().is_ok()
-        {
-            return;
-        }
-        // The next tick tries again.
-        *spare = Spare::start(&self.paths).ok();
-    }
-
     fn exit(&self, holder: &mut Holder) -> ! {
-        *lock(&self.spare) = None;
         // A connected daemon keeps using the sockets, and gives them to the next standby process.
         if !holder.daemon.is_connected() {
             holder.close_all();
@@ -221,7 +191,6 @@ impl Standby {
                 Daemon::Stopped
             });
             self.exit_if_finished(&mut holder);
-            self.update_spare(holder.daemon);
             self.is_needed.notify_one();
         }
     }
@@ -236,7 +205,6 @@ impl Standby {
                 *expects_restart = is_supervised;
                 let mut holder = lock(&self.holder);
                 holder.daemon = Daemon::Connected;
-                self.update_spare(holder.daemon);
                 holder.data_dir = data_dir;
                 drop(holder);
                 self.welcome(channel)?;

@@ -14,7 +14,7 @@ use weave_linux::bandwidth::{Limit, Limits};
 use weave_linux::expose::Masquerade;
 use weave_linux::gateway::Use;
 use weave_linux::omissions::Function;
-use weave_linux::{Netns, attach, expose, ipv6, mac_text, parse_mac, restore_guard};
+use weave_linux::{Netns, attach, expose, ipv6, mac_text, parse_mac};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::check_name;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
@@ -160,9 +160,7 @@ impl Cni {
         }
         let mut wanted = Vec::from_iter(chosen.into_iter().map(Wanted::Exact));
         if wanted.is_empty() {
-            wanted.push(Wanted::Any(Some(subnet)))
-        } else {
-            self.receive_moved(&request.attachment.container, &ns).await?
+            wanted.push(Wanted::Any(Some(subnet)));
         }
         let ipam = ipam.cloned();
         let through = gateways.clone();
@@ -326,18 +324,6 @@ impl Cni {
             slot.detach(None).await?;
         }
         taken
-    }
-
-    /// Frees the addresses that `weave move` has reserved for a container, so that the runtime can claim them, and
-    /// drops the incoming TCP and UDP packets of the container while it is restored. Does nothing for other containers.
-    async fn receive_moved(&self, container: &str, ns: &Netns) -> Result<(), CniError> {
-        let control = self.endpoints.control();
-        let reservation = restore_guard::owner(container);
-        if !control.lookup(&reservation).await?.is_empty() {
-            restore_guard::block(ns).await?;
-            control.release(&reservation, None).await?;
-        }
-        Ok(())
     }
 
     /// Adds the prefix length to a chosen address. An IPv6 address that is derived from an IPv4 address is replaced by

@@ -1,0 +1,49 @@
+//! Finds podman's containers by name.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde::Deserialize;
+use tokio::process::Command;
+
+/// Directory that exists once podman has run as root since the boot.
+const RUN_DIR: &str = "/run/libpod";
+/// Time limit of [`process_of`].
+const TIME_LIMIT: Duration = Duration::from_secs(10);
+/// Shortest beginning of an ID that counts. podman accepts any, so a name like `db` may match by chance.
+const SHORT_ID: usize = 4;
+
+/// Container as podman describes it.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Container {
+    name: String,
+    state: State,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct State {
+    /// 0 unless the container runs.
+    pid: u32,
+}
+
+/// Returns the first process of the running container with this name or ID, if podman is in use and has one.
+pub(crate) async fn process_of(name: &str) -> Option<u32> {
+    if !Path::new(RUN_DIR).exists() {
+        return None;
+    }
+    let mut command = Command::new("podman");
+    command
+        .args(["container", "inspect", "--", name])
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    let output = tokio::time::timeout(TIME_LIMIT, command.output())
+        .await
+        .ok()?
+        .ok()?;
+    let [found]: [Container; 1] = serde_json::from_slice(&output.stdout).ok()?;
+    let is_meant = found.name == name || name.len() >= SHORT_ID;
+    (is_meant && found.state.pid != 0).then_some(found.state.pid)
+}
