@@ -121,7 +121,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
 }
 
 async fn firewall(facts: &mut HostFacts, env: &Env, nl: &Netlink, links: &[Link], report: Option<&Report>) {
-    facts.port_rules = match mesh_ports::list(nl.ns(), mesh_ports::Listing::WithCounters).await {
+    facts.port_rules = match mesh_ports::list(nl.ns()).await {
         Some(shown) => PortRules::Dropped(mesh_ports::dropped_packets(&shown)),
         None => PortRules::Absent,
     };

@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
+use weave_linux::firewall::managed::ManagedTable;
 use weave_linux::firewall::mesh_ports;
 use weave_linux::identity::Identity;
 use weave_linux::link::Link;
@@ -54,8 +55,7 @@ pub(super) struct Installed {
     /// Targets of all frontends, for `weave policy check`.
     pub(super) forwarded: watch::Sender<Vec<Forwarded>>,
     forwards: Vec<Forward>,
-    /// Rules as the kernel listed them after their installation; `None` if they are not installed.
-    listed: Option<String>,
+    table: ManagedTable,
 }
 
 impl Installed {
@@ -74,22 +74,19 @@ impl Installed {
             sources: BTreeMap::new(),
             forwarded: watch::Sender::default(),
             forwards: Vec::new(),
-            listed: None,
+            table: ManagedTable::new(rules::TABLES),
         }
     }
 
     /// Takes over the rules of the previous daemon. Returns whether there are any.
     pub(super) async fn adopt(&mut self) -> bool {
-        self.listed = rules::list(self.nl.ns()).await;
-        self.listed.is_some()
+        self.table.adopt(self.nl.ns()).await
     }
 
     /// Returns whether another program has changed the rules. If so, they are marked as not installed, so that the next
     /// [`Installed::apply`] restores them.
     pub(super) async fn forget_if_changed(&mut self) -> bool {
-        let found = rules::list(self.nl.ns()).await;
-        let changed = self.listed.take_if(|listed| found.as_ref() != Some(listed));
-        changed.is_some()
+        self.table.was_changed(self.nl.ns()).await
     }
 
     /// Returns whether an address is on an internal network.
@@ -228,19 +225,23 @@ impl Installed {
         self.forwarded.send_replace(forwarded);
         let frontends: BTreeSet<Frontend> = self.relays.keys().copied().collect();
         self.traffic_rules.admit_services(frontends).await;
-        if keep_rules || forwards == self.forwards && self.listed.is_some() != plans.is_empty() {
+        if keep_rules {
             return Ok(());
         }
         let ns = self.nl.ns();
-        match plans {
-            [] => service::clear(&self.nl).await?,
-            _ => rules::apply(ns, &forwards).await?,
+        let had_rules = self.table.is_installed() || !self.forwards.is_empty();
+        let script = (!plans.is_empty()).then(|| rules::script(&forwards));
+        if had_rules && script.is_none() {
+            service::clear(&self.nl).await?;
+        }
+        let is_written = self.table.set(ns, script).await?;
+        if !is_written || self.forwards.is_empty() && forwards.is_empty() {
+            return Ok(());
         }
         let old = std::mem::replace(&mut self.forwards, forwards.clone());
         if let Err(error) = conntrack::delete(ns, move |flow| is_stale(flow, &old, &forwards)).await {
             tracing::warn!(%error, "UDP clients of services may stay with their previous targets");
         }
-        self.listed = rules::list(ns).await;
         Ok(())
     }
 

@@ -20,9 +20,10 @@ use weave_types::address::IpNetwork;
 use super::classic_bpf::{self, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_equal, if_source, statement};
 use super::expose::Exposed;
 use super::filter::ingress_filter;
+use super::firewall::managed::Tables;
 use super::firewall::nft;
 use super::gateway::{self, Bridges, Use};
-use super::{NetError, Netlink, Netns};
+use super::{NetError, Netlink};
 use crate::TcDirection;
 
 /// Priority of the filter: before those with weave's BPF programs.
@@ -42,10 +43,12 @@ const GROUP_BIT: i32 = 0x0100_0000;
 pub(crate) const MARKING_TABLE: (&str, &str) = ("bridge", gateway::TABLE);
 /// Family and name of the table that drops the packets from which no rule has removed the mark.
 pub(crate) const BACKSTOP_TABLE: (&str, &str) = ("inet", "weave-backstop");
+/// The tables of [`marking_script`].
+pub const MARKING: Tables = Tables::new(&[MARKING_TABLE, BACKSTOP_TABLE]);
 /// Priority of the chains that remove the mark.
 pub(crate) const UNMARKING_PRIORITY: i32 = -500;
 
-/// Whether [`install_marking`] works on this host.
+/// Whether [`marking_script`] works on this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Marking {
     Supported,
@@ -76,16 +79,12 @@ fn sources(bridges: &Bridges, exposed: &[Exposed]) -> Vec<(IpNetwork, Verdict)> 
     sources
 }
 
-/// Replaces the rules that mark frames for the filter.
-///
-/// # Errors
-/// If `nft` is missing, or the kernel lacks the bridge family of nftables.
-pub async fn install_marking(ns: &Netns, bridges: &Bridges, exposed: &[Exposed]) -> Result<(), NetError> {
+/// Returns the script that replaces the rules which mark frames for the filter; `None` if no rules are needed. It fails on a
+/// kernel without the bridge family of nftables.
+#[must_use]
+pub fn marking_script(bridges: &Bridges, exposed: &[Exposed]) -> Option<String> {
     if exposed.is_empty() {
-        for (family, table) in [MARKING_TABLE, BACKSTOP_TABLE] {
-            nft::remove_table(ns, family, table).await?;
-        }
-        return Ok(());
+        return None;
     }
     let (family, table) = MARKING_TABLE;
     let mut script = backstop_script(&bridges.weave) + &nft::delete_table(family, table);
@@ -107,7 +106,7 @@ pub async fn install_marking(ns: &Netns, bridges: &Bridges, exposed: &[Exposed])
             let _ = writeln!(script, "{ip} saddr {network} goto vouch");
         }
     }
-    nft::run_script(ns, script + "}\n}\n").await
+    Some(script + "}\n}\n")
 }
 
 fn backstop_script(bridge: &str) -> String {

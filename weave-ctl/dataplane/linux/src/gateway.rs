@@ -17,18 +17,15 @@ use weave_common::policy::mark::{self, ANSWER, CHECKED, DEFERRED, SERVICE, TRACK
 use weave_types::address::IpNetwork;
 
 use super::expose::{Exposed, NamedSubnet};
+use super::firewall::managed::Tables;
 use super::firewall::nft::{self, FAMILIES};
 use super::{NetError, Netns, barrier, gwbridge, ipv6};
 
 /// Name of the nftables tables.
 pub(crate) const TABLE: &str = "weave";
 /// Family and name of each table of this module and of the [`barrier`].
-const TABLES: [(&str, &str); 4] = [
-    ("ip", TABLE),
-    ("ip6", TABLE),
-    barrier::MARKING_TABLE,
-    barrier::BACKSTOP_TABLE,
-];
+/// The tables of both IP families.
+pub const TABLES: Tables = Tables::new(&[("ip", TABLE), ("ip6", TABLE)]);
 
 /// Purpose of an address of the bridge. Each admits all that those before it admit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -128,13 +125,7 @@ impl Bridges {
 
 /// Returns the tables in the format of `nft list`, if they exist.
 pub async fn rules(ns: &Netns) -> Option<String> {
-    let mut rules = None;
-    for (family, table) in TABLES {
-        if let Some(listed) = nft::list(ns, family, table, None).await {
-            *rules.get_or_insert_default() += listed.as_str();
-        }
-    }
-    rules
+    TABLES.list(ns).await
 }
 
 /// Returns the uses of an address according to [`rules`], which outlive the data directory.
@@ -148,18 +139,18 @@ fn comment(cidr: IpNetwork, purpose: Use) -> String {
     format!("comment \"{cidr} {}\"", purpose.name())
 }
 
-/// Replaces the rules with those for these addresses of the bridge. Packets to addresses within `local` are not
+/// Returns the script that replaces the rules with those for these addresses of the bridge. Packets to addresses within `local` are not
 /// masqueraded. `secondary` is the result of [`crate::secondary::devices`].
 ///
 /// # Errors
-/// If `nft` is missing or fails. The previous rules then stay in place.
-pub async fn apply(
+/// If the name of a bridge can't be part of a script.
+pub async fn script(
     ns: &Netns,
     bridges: &Bridges,
     exposed: &[Exposed],
     local: &[IpNetwork],
     secondary: &BTreeSet<String>,
-) -> Result<(), NetError> {
+) -> Result<String, NetError> {
     let mut names = [&bridges.weave, &bridges.docker].into_iter();
     if let Some(name) = names.find(|name| !name.is_empty() && !nft::is_safe_name(name)) {
         return Err(NetError::BadName(name.clone()));
@@ -196,7 +187,7 @@ pub async fn apply(
             unmarking_chains() + &table.filters() + &table.marks() + &table.masquerading(multicast, &local);
         let _ = writeln!(script, "}}\n{chains}}}");
     }
-    nft::run_script(ns, script).await
+    Ok(script)
 }
 
 /// Returns the chains for a family in which the bridge has no address. They need no connection tracking, which would slow
@@ -238,10 +229,8 @@ fn filter_chain(hook: &str, rules: &str) -> String {
 /// # Errors
 /// If the kernel refuses.
 pub async fn clear(ns: &Netns) -> Result<(), NetError> {
-    for (family, table) in TABLES {
-        nft::remove_table(ns, family, table).await?;
-    }
-    Ok(())
+    TABLES.remove(ns).await?;
+    barrier::MARKING.remove(ns).await
 }
 
 /// Input of the table of one family.
@@ -537,7 +526,9 @@ mod tests {
         ];
         let secondary = BTreeSet::new();
         for _ in 0..2 {
-            apply(ns, &bridges(), &all, &[], &secondary).await.unwrap();
+            nft::run_script(ns, script(ns, &bridges(), &all, &[], &secondary).await.unwrap())
+                .await
+                .unwrap();
             let rules = list(ns).await;
             assert_eq!(listed_uses(&rules, all[0].cidr), all[0].uses);
             assert_eq!(rules.matches("masquerade").count(), 4, "{rules}");
@@ -555,16 +546,28 @@ mod tests {
             assert_eq!(rules.matches(separate).count(), 2, "for each family: {rules}");
         }
         let local = ["10.32.0.0/13", "10.44.0.0/14"].map(|c| c.parse().unwrap());
-        apply(ns, &bridges(), &all, &local, &secondary).await.unwrap();
+        nft::run_script(
+            ns,
+            script(ns, &bridges(), &all, &local, &secondary).await.unwrap(),
+        )
+        .await
+        .unwrap();
         let rules = list(ns).await;
         assert!(
             rules.contains("ip daddr { 10.32.0.0/13, 10.44.0.0/14 } return"),
             "{rules}"
         );
         // Masquerading of a subnet remains while one of its addresses requires it.
-        apply(ns, &bridges(), &all[..1], &[], &secondary).await.unwrap();
+        nft::run_script(
+            ns,
+            script(ns, &bridges(), &all[..1], &[], &secondary).await.unwrap(),
+        )
+        .await
+        .unwrap();
         assert_eq!(list(ns).await.matches("masquerade").count(), 2);
-        apply(ns, &bridges(), &[], &[], &secondary).await.unwrap();
+        nft::run_script(ns, script(ns, &bridges(), &[], &[], &secondary).await.unwrap())
+            .await
+            .unwrap();
         assert!(
             !list(ns).await.contains("ct "),
             "a closed bridge needs no connection tracking"

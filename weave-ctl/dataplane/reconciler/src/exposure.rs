@@ -9,6 +9,7 @@ use tokio::sync::{Mutex, watch};
 use weave_api_types::service::HostAddress;
 use weave_linux::barrier::Marking;
 use weave_linux::expose::{self, Exposed, Masquerade};
+use weave_linux::firewall::managed::ManagedTable;
 use weave_linux::gateway::{self, Bridges, Use};
 use weave_linux::link::Link;
 use weave_linux::{NetError, Netlink, barrier, ipv6, secondary};
@@ -72,7 +73,9 @@ pub(crate) struct Exposure {
     local: Mutex<Vec<Cidr>>,
     /// Devices that lead to the other interfaces of attached containers.
     secondary: Mutex<BTreeSet<String>>,
-    /// Firewall rules as the kernel listed them after they were installed.
+    gateway: Mutex<ManagedTable>,
+    marking: Mutex<ManagedTable>,
+    /// Listing of the gateway's rules after the latest attempt to install them, for readers that must not wait for the firewall.
     rules: Mutex<Option<String>>,
     /// Whether the latest installation has failed, so that `rules` may not be the wanted ones.
     has_failed: AtomicBool,
@@ -128,6 +131,8 @@ impl Exposure {
             published: watch::Sender::new(list.clone()),
             local: Mutex::default(),
             secondary: Mutex::new(secondary::devices(&links, &config.options.docker_bridge)),
+            gateway: Mutex::new(ManagedTable::new(gateway::TABLES)),
+            marking: Mutex::new(ManagedTable::new(barrier::MARKING)),
             rules: Mutex::default(),
             has_failed: AtomicBool::new(false),
             support: Mutex::default(),
@@ -343,8 +348,25 @@ impl Exposure {
         let local: Vec<IpNetwork> = self.local.lock().await.iter().copied().map(Into::into).collect();
         let local = ipv6::complete(self.ipv6, &local);
         let secondary = self.secondary.lock().await.clone();
-        gateway::apply(self.nl.ns(), &self.bridges, addresses, &local, &secondary).await?;
-        let installed = barrier::install_marking(self.nl.ns(), &self.bridges, addresses).await;
+        let ns = self.nl.ns();
+        let script = gateway::script(ns, &self.bridges, addresses, &local, &secondary).await?;
+        let mut table = self.gateway.lock().await;
+        // Addresses are about to rely on the rules, and a flush may not have been noticed yet.
+        table.invalidate();
+        let written = table.set(ns, Some(script)).await;
+        let listed = match table.listed() {
+            Some(listed) => Some(listed.to_owned()),
+            None => gateway::rules(ns).await,
+        };
+        *self.rules.lock().await = listed;
+        written?;
+
+        let mut table = self.marking.lock().await;
+        table.invalidate();
+        let installed = table
+            .set(ns, barrier::marking_script(&self.bridges, addresses))
+            .await
+            .map(drop);
         if addresses.is_empty() {
             // Removing a table shows nothing about the kernel.
             return installed;
@@ -357,17 +379,22 @@ impl Exposure {
         self.has_failed.load(Ordering::Relaxed)
     }
 
+    async fn was_changed(&self) -> bool {
+        let ns = self.nl.ns();
+        self.gateway.lock().await.was_changed(ns).await || self.marking.lock().await.was_changed(ns).await
+    }
+
     /// Reinstalls the rules if their installation has failed, or another program has changed or deleted them.
     pub(crate) async fn repair_rules(&self, repairs: &mut Repairs) {
         let list = self.list.lock().await;
-        let wanted = self.rules.lock().await.clone();
-        if list.is_empty() && wanted.is_none() {
+        let is_listed = self.rules.lock().await.is_some();
+        if list.is_empty() && !is_listed {
             // The host may lack nftables, which the start has logged and `doctor` reports.
             let _ = self.apply(&list).await;
         } else if self.has_failed() {
             let what = "the firewall rules between this host and the weave network were out of date";
             repairs.add("rules", what, self.apply(&list).await);
-        } else if wanted.is_none() || gateway::rules(self.nl.ns()).await != wanted {
+        } else if !is_listed || self.was_changed().await {
             let what =
                 "the firewall rules between this host and the weave network had been changed".to_owned();
             repairs.add("rules", what, self.apply(&list).await);
@@ -445,7 +472,6 @@ impl Exposure {
         let applied = self.apply_rules(&addresses).await;
         let has_failed = !matches!(applied, Ok(()) | Err(NetError::NoProgram(_)));
         self.has_failed.store(has_failed, Ordering::Relaxed);
-        *self.rules.lock().await = gateway::rules(self.nl.ns()).await;
         self.apply_barrier(list).await?;
         match applied {
             // `hide` must work without nftables.

@@ -8,11 +8,13 @@
 //! The rules know the sockets of WeaveDNS by `IP_TRANSPARENT`, which no ordinary user can set. So they need no addresses,
 //! and divert nothing once those sockets are closed.
 
+use super::managed::{ManagedTable, Tables};
 use super::{Traffic, nft};
 use crate::{NetError, Netns};
 
 const FAMILY: &str = "ip";
 const TABLE: &str = "weave-dns";
+const TABLES: Tables = Tables::new(&[(FAMILY, TABLE)]);
 
 /// Checks that the host can have the rules, and changes nothing.
 ///
@@ -30,9 +32,7 @@ pub async fn check_support(ns: &Netns, traffic: &Traffic, port: u16) -> Result<(
 pub struct DnsRedirect {
     /// Port at which WeaveDNS listens; `None` if it needs no rules.
     port: Option<u16>,
-    script: String,
-    /// Rules as the kernel listed them after their installation.
-    listed: Option<String>,
+    table: ManagedTable,
 }
 
 impl DnsRedirect {
@@ -41,8 +41,7 @@ impl DnsRedirect {
     pub fn new(port: Option<u16>) -> Self {
         Self {
             port,
-            script: String::new(),
-            listed: None,
+            table: ManagedTable::new(TABLES),
         }
     }
 
@@ -51,23 +50,15 @@ impl DnsRedirect {
     /// # Errors
     /// If `nft` fails.
     pub async fn reconcile(&mut self, ns: &Netns, traffic: &Traffic) -> Result<bool, NetError> {
-        let Some(port) = self.port else {
-            return clear(ns).await.map(|()| false);
-        };
-        let script = script(traffic, port)?;
-        let was_installed = script == self.script;
-        if was_installed && self.listed.is_some() && nft::list(ns, FAMILY, TABLE, None).await == self.listed {
-            return Ok(false);
-        }
-        nft::run_script(ns, script.clone()).await?;
-        self.script = script;
-        self.listed = nft::list(ns, FAMILY, TABLE, None).await;
-        Ok(was_installed)
+        let script = self.port.map(|port| script(traffic, port)).transpose()?;
+        let was_changed = self.table.was_changed(ns).await;
+        self.table.set(ns, script).await?;
+        Ok(was_changed)
     }
 }
 
 pub(super) async fn clear(ns: &Netns) -> Result<(), NetError> {
-    nft::remove_table(ns, FAMILY, TABLE).await
+    TABLES.remove(ns).await
 }
 
 fn script(traffic: &Traffic, port: u16) -> Result<String, NetError> {

@@ -17,6 +17,7 @@ use weave_types::socket_address::zone;
 use weave_types::trusted::TrustedSubnets;
 
 use super::clear_vxlan::{self, Encrypted};
+use super::managed::Tables;
 use super::{nft, refused};
 use crate::bridge::{VETH_PREFIX, VXLAN_PREFIX};
 use crate::link::Link;
@@ -34,14 +35,8 @@ const EXTERNAL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 
-/// Content of a listing of the table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Listing {
-    /// Rules and their packet counts.
-    WithCounters,
-    /// Rules alone, so that two listings can be compared.
-    RulesOnly,
-}
+/// The table.
+pub const TABLES: Tables = Tables::new(&[(FAMILY, TABLE)]).compared_by(refused::without_sets);
 
 /// Parameters of the rules.
 #[derive(Clone, Debug)]
@@ -114,24 +109,10 @@ async fn find_external(nl: &Netlink, links: &[Link], bridge: &str) -> External {
     external(links, bridge, &default_devices)
 }
 
-/// Replaces the table in one transaction.
-///
-/// # Errors
-/// If `nft` is missing or fails. The previous table then stays in place.
-pub async fn apply(ns: &Netns, script: String) -> Result<(), NetError> {
-    nft::run_script(ns, script).await
-}
-
-/// Returns the table in the format of `nft list`, with or without packet counters, and without the refused senders; `None` if the table or `nft` is
+/// Returns the table in the format of `nft list`, with packet counters and without the refused senders; `None` if the table or `nft` is
 /// missing.
-pub async fn list(ns: &Netns, listing: Listing) -> Option<String> {
-    let args = ["-s", "list", "table", FAMILY, TABLE];
-    let args = if listing == Listing::WithCounters {
-        &args[1..]
-    } else {
-        &args
-    };
-    let shown = nft::run_program(ns, "nft", args, String::new()).await.ok()?;
+pub async fn list(ns: &Netns) -> Option<String> {
+    let shown = nft::list(ns, FAMILY, TABLE, None).await?;
     Some(refused::without_sets(&shown))
 }
 
@@ -430,12 +411,12 @@ mod tests {
         for behind in ["", "10.0.0.0/8,10.1.0.0/16,fd00::/64"] {
             let script = script(&nl, &links, &ports(behind)).await;
             for _ in 0..2 {
-                match apply(nl.ns(), script.clone()).await {
+                match nft::run_script(nl.ns(), script.clone()).await {
                     Err(NetError::NoProgram(_)) => return,
                     result => result.unwrap(),
                 }
             }
-            let shown = list(nl.ns(), Listing::WithCounters).await.unwrap();
+            let shown = list(nl.ns()).await.unwrap();
             assert_eq!(
                 shown.matches("ip6 saddr fd00::/64").count(),
                 if behind.is_empty() { 0 } else { 3 },
@@ -450,14 +431,16 @@ mod tests {
         if let Some(encrypted) = &mut ports.encrypted {
             encrypted.neighbours = neighbours.into();
         }
-        apply(nl.ns(), script(&nl, &links, &ports).await).await.unwrap();
-        let shown = list(nl.ns(), Listing::RulesOnly).await.unwrap();
+        nft::run_script(nl.ns(), script(&nl, &links, &ports).await)
+            .await
+            .unwrap();
+        let shown = TABLES.list(nl.ns()).await.unwrap();
         assert!(
             ports.encrypted.is_none() || shown.contains("6784, 7001 } jump from_host"),
             "{shown}"
         );
         clear(nl.ns()).await.unwrap();
         clear(nl.ns()).await.unwrap();
-        assert_eq!(list(nl.ns(), Listing::WithCounters).await, None);
+        assert_eq!(list(nl.ns()).await, None);
     }
 }

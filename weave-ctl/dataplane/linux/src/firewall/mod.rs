@@ -11,6 +11,7 @@ pub mod clear_vxlan;
 pub mod dns_redirect;
 pub mod firewalld;
 pub mod iptables;
+pub mod managed;
 pub mod mesh_ports;
 pub(crate) mod nft;
 pub mod policy_table;
@@ -71,7 +72,7 @@ pub async fn clear(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     let mesh_ports = mesh_ports::clear(ns).await;
     let chains = iptables::clear(ns).await;
     let zone = firewalld::remove_bridge(ns, bridge).await;
-    let policy = policy_table::apply(ns, None).await;
+    let policy = policy_table::TABLES.remove(ns).await;
     let dns = dns_redirect::clear(ns).await;
     mesh_ports.and(policy).and(dns).and(chains).and(zone)
 }

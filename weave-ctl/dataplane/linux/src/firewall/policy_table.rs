@@ -1,29 +1,21 @@
 //! The nftables table `inet weave-policy`, which judges the connections that this host routes or translates
 //! (control.md 6.7).
 
+use super::managed::Tables;
 use super::nft;
 use crate::nfnetlink::{self, kernel};
 use crate::{NetError, Netns};
 
 const FAMILY: &str = "inet";
 const TABLE: &str = "weave-policy";
+/// The table.
+pub const TABLES: Tables = Tables::new(&[(FAMILY, TABLE)]);
 
-/// Replaces the table by one with these chains, in one transaction; `None` removes it.
-///
-/// # Errors
-/// If `nft` is missing or fails. The previous rules then stay in place.
-pub async fn apply(ns: &Netns, chains: Option<&str>) -> Result<(), NetError> {
-    match chains {
-        Some(chains) => {
-            let script = format!(
-                "{}table {FAMILY} {TABLE} {{\n{chains}}}\n",
-                nft::delete_table(FAMILY, TABLE)
-            );
-            nft::run_script(ns, script).await
-        }
-        None if list(ns).await.is_none() => Ok(()),
-        None => nft::remove_table(ns, FAMILY, TABLE).await,
-    }
+/// Returns the script that replaces the table by one with these chains.
+#[must_use]
+pub fn script(chains: &str) -> String {
+    let deletion = nft::delete_table(FAMILY, TABLE);
+    format!("{deletion}table {FAMILY} {TABLE} {{\n{chains}}}\n")
 }
 
 /// Removes the rules of one chain, if that exists. This needs no `nft`, for which Docker must not wait.
@@ -46,13 +38,4 @@ pub async fn flush(ns: &Netns, chain: &str) -> Result<(), NetError> {
     )
     .await;
     crate::link::ignore_errno(flushed, libc::ENOENT)
-}
-
-/// Returns the table in the format of `nft list`, without the values of its counters; `None` if it is missing.
-pub async fn list(ns: &Netns) -> Option<String> {
-    let listed = nft::list(ns, FAMILY, TABLE, None).await?;
-    let rules = listed
-        .lines()
-        .map(|line| line.split(" packets ").next().unwrap_or(line));
-    Some(rules.collect())
 }

@@ -26,9 +26,9 @@ pub async fn forwarding(ns: &Netns) -> [bool; 2] {
 /// # Errors
 /// If the kernel refuses.
 pub async fn clear(nl: &Netlink) -> Result<(), NetError> {
-    if rules::list(nl.ns()).await.is_none() {
+    if rules::TABLES.list(nl.ns()).await.is_none() {
         return Ok(());
     }
-    rules::clear(nl.ns()).await?;
+    rules::TABLES.remove(nl.ns()).await?;
     reply_route::clear(nl).await
 }

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use weave_common::policy::mark::{SERVICE, Text};
 
 use super::Protocol;
+use crate::firewall::managed::Tables;
 use crate::firewall::nft;
-use crate::{NetError, Netns};
 
 const FAMILY: &str = "inet";
 const TABLE: &str = "weave-services";
@@ -152,11 +152,12 @@ impl Chains {
     }
 }
 
-/// Replaces the rules.
-///
-/// # Errors
-/// If `nft` is missing or fails. The previous rules then stay in place.
-pub async fn apply(ns: &Netns, forwards: &[Forward]) -> Result<(), NetError> {
+/// The table.
+pub const TABLES: Tables = Tables::new(&[(FAMILY, TABLE)]);
+
+/// Returns the script that replaces the rules.
+#[must_use]
+pub fn script(forwards: &[Forward]) -> String {
     let mut chains = Chains::default();
     for (number, forward) in forwards.iter().enumerate() {
         chains.add(number, forward);
@@ -189,14 +190,5 @@ pub async fn apply(ns: &Netns, forwards: &[Forward]) -> Result<(), NetError> {
             "chain {name} {{\ntype {kind} hook {hook} priority {priority}; policy accept;\n{rules}}}"
         );
     }
-    nft::run_script(ns, script + "}\n").await
-}
-
-/// Returns the table in the format of `nft list`, if it exists.
-pub async fn list(ns: &Netns) -> Option<String> {
-    nft::list(ns, FAMILY, TABLE, None).await
-}
-
-pub(super) async fn clear(ns: &Netns) -> Result<(), NetError> {
-    nft::remove_table(ns, FAMILY, TABLE).await
+    script + "}\n"
 }

@@ -6,10 +6,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, watch};
+use weave_linux::Netlink;
 use weave_linux::firewall::clear_vxlan::Encrypted;
+use weave_linux::firewall::managed::ManagedTable;
 use weave_linux::firewall::mesh_ports::{self, Ports};
 use weave_linux::link::Link;
-use weave_linux::{NetError, Netlink};
 
 use crate::{Config, Repairs};
 
@@ -23,12 +24,8 @@ pub(crate) struct PortRules {
     encrypted: watch::Sender<BTreeSet<SocketAddr>>,
 }
 
-#[derive(Default)]
 struct Installed {
-    /// Script from which the rules were made; `None` if they could not be installed.
-    script: Option<String>,
-    /// Rules as the kernel listed them after installation.
-    listed: Option<String>,
+    table: ManagedTable,
     /// Whether the failure to install the rules has been logged.
     failure_logged: bool,
 }
@@ -50,7 +47,10 @@ impl PortRules {
                     None
                 },
             })),
-            installed: Arc::default(),
+            installed: Arc::new(Mutex::new(Installed {
+                table: ManagedTable::new(mesh_ports::TABLES),
+                failure_logged: false,
+            })),
             encrypted: watch::Sender::default(),
         };
         rules.update(&*rules.ports.lock().await).await;
@@ -81,7 +81,7 @@ impl PortRules {
             if std::mem::replace(&mut encrypted.neighbours, wanted) != encrypted.neighbours {
                 rules.update(&ports).await;
             }
-            rules.installed.lock().await.script.is_some()
+            rules.installed.lock().await.table.is_installed()
         }
     }
 
@@ -95,11 +95,8 @@ impl PortRules {
     async fn install_for(&self, links: &[Link], ports: &Ports) {
         let script = mesh_ports::script(&self.nl, links, ports).await;
         let mut installed = self.installed.lock().await;
-        if installed.script.as_ref() == Some(&script) {
-            return;
-        }
-        match self.reinstall(&mut installed, script).await {
-            Ok(()) => installed.failure_logged = false,
+        match installed.table.set(self.nl.ns(), Some(script)).await {
+            Ok(_) => installed.failure_logged = false,
             Err(_) if installed.failure_logged => {}
             Err(error) => {
                 installed.failure_logged = true;
@@ -114,23 +111,9 @@ impl PortRules {
     /// Reinstalls the rules if another program has changed or deleted them.
     pub(crate) async fn repair(&self, repairs: &mut Repairs) {
         let mut installed = self.installed.lock().await;
-        let Some(script) = installed.script.clone() else {
-            return;
-        };
-        // Nothing was listed if the rules were deleted right after their installation.
-        if installed.listed.is_none()
-            || mesh_ports::list(self.nl.ns(), mesh_ports::Listing::RulesOnly).await != installed.listed
-        {
-            let what = "the firewall rules that protect the mesh ports had been changed".to_owned();
-            repairs.add("rules", what, self.reinstall(&mut installed, script).await);
+        if let Some(repaired) = installed.table.repair(self.nl.ns()).await {
+            let what = "the firewall rules that protect the mesh ports had been changed";
+            repairs.add("rules", what, repaired);
         }
-    }
-
-    async fn reinstall(&self, installed: &mut Installed, script: String) -> Result<(), NetError> {
-        installed.script = None;
-        mesh_ports::apply(self.nl.ns(), script.clone()).await?;
-        installed.listed = mesh_ports::list(self.nl.ns(), mesh_ports::Listing::RulesOnly).await;
-        installed.script = Some(script);
-        Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! Rules of network policy in nftables, for the connections that a host routes, translates or proxies.
 
 use tokio::task::block_in_place;
+use weave_linux::firewall::managed::ManagedTable;
 use weave_linux::firewall::policy_table;
 use weave_linux::{NetError, Netns};
 use weave_policy::kubernetes::node_ports;
@@ -8,23 +9,18 @@ use weave_policy::world::World;
 use weave_policy::{netfilter, published, sandbox};
 
 /// Table of nftables as it is installed.
-#[derive(Default)]
 pub(super) struct RoutedRules {
     is_kubernetes: bool,
-    table: Table,
+    table: ManagedTable,
 }
 
-/// State of the table in the kernel.
-#[derive(Default)]
-enum Table {
-    #[default]
-    Unknown,
-    Absent,
-    Installed {
-        chains: String,
-        /// Rules as the kernel listed them after their installation; `None` if that has failed.
-        listed: Option<String>,
-    },
+impl Default for RoutedRules {
+    fn default() -> Self {
+        Self {
+            is_kubernetes: false,
+            table: ManagedTable::new(policy_table::TABLES),
+        }
+    }
 }
 
 impl RoutedRules {
@@ -60,38 +56,12 @@ impl RoutedRules {
             .into_iter()
             .flatten()
             .reduce(|first, second| first + &second);
-        let is_current = match &self.table {
-            Table::Unknown => false,
-            Table::Absent => chains.is_none(),
-            Table::Installed {
-                chains: installed, ..
-            } => chains.as_ref() == Some(installed),
-        };
-        if is_current {
-            return Ok(());
-        }
-        // A program that fails may have changed the table nevertheless.
-        self.table = Table::Unknown;
-        policy_table::apply(ns, chains.as_deref()).await?;
-        self.table = match chains {
-            Some(chains) => Table::Installed {
-                chains,
-                listed: policy_table::list(ns).await,
-            },
-            None => Table::Absent,
-        };
-        Ok(())
+        let script = chains.as_deref().map(policy_table::script);
+        self.table.set(ns, script).await.map(drop)
     }
 
     /// Returns whether another program may have changed the table. The next [`Self::apply`] repairs it.
     pub(super) async fn was_changed(&mut self, ns: &Netns) -> bool {
-        let Table::Installed { listed, .. } = &self.table else {
-            return false;
-        };
-        if listed.is_some() && policy_table::list(ns).await == *listed {
-            return false;
-        }
-        self.table = Table::Unknown;
-        true
+        self.table.was_changed(ns).await
     }
 }
