@@ -1,5 +1,7 @@
 //! Ports: the host's ends of the interfaces of containers.
 
+mod verdict;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,6 +22,7 @@ use weave_types::Now;
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
 
+use self::verdict::{Facts, Reason, Verdict};
 use crate::handle::Shared;
 use crate::isolation::Isolation;
 use crate::lease::Lease;
@@ -34,28 +37,40 @@ const REOPEN_INTERVAL: Duration = Duration::from_millis(200);
 /// Receives the name of each port that has been deleted.
 pub(crate) type OnDeleted = Box<dyn Fn(&str) + Send + Sync>;
 
+/// What the daemon remembers about one port.
+struct Port {
+    /// Setting of the bridge, which a port loses when it leaves.
+    hairpin: bool,
+    /// MAC address that the bridge has for good.
+    pinned: Option<Mac>,
+    /// Description of the port, if its container may send from further networks.
+    with_sources: Option<PortInfo>,
+    /// Alive while the port waits for its rules, and so has to stay down.
+    admission: Weak<()>,
+    condition: Condition,
+}
+
+/// Result of the latest look at a port.
+#[derive(Clone, Copy)]
+enum Condition {
+    Normal,
+    /// Down or wrongly set, since this time.
+    Misconfigured(Now),
+    /// Set down by this daemon.
+    Closed,
+}
+
 /// Ports of the bridge.
 pub(crate) struct Ports {
-    /// Hairpin setting of each port, by interface index.
-    hairpin: BTreeMap<u32, bool>,
-    /// Ports that are misconfigured, with the time at which that was first seen.
-    misconfigured: BTreeMap<u32, Now>,
-    /// MAC address that the bridge has for good, by the interface index of its port.
-    pinned: BTreeMap<u32, Mac>,
-    /// Ports that wait for their rules, and so have to stay down.
-    admitting: BTreeMap<u32, Weak<()>>,
+    by_index: BTreeMap<u32, Port>,
     on_deleted: OnDeleted,
-    /// Ports whose containers may send from further networks, by interface index.
-    allowing: BTreeMap<u32, PortInfo>,
-    /// Parts of these networks that are not in use; `None` until the node has told them.
+    /// Parts of the containers' further networks that are not in use; `None` until the node has told them.
     free: Option<FreeSources>,
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
     pub(crate) lease: Lease,
-    /// Ports that are down for lack of a lease.
-    closed: BTreeSet<u32>,
-    /// Time at which to try again to open those among them that only wait for their rules.
-    reopen_at: Option<Now>,
+    /// Time at which a misconfigured or closed port needs another look.
+    deadline: Option<Now>,
 }
 
 pub(crate) fn info(link: &Link) -> PortInfo {
@@ -133,23 +148,73 @@ fn forget(datapath: &mut Datapath, ifindex: u32) {
     }
 }
 
-/// Sets a port down whose networks this host cannot isolate. [`Isolation::write`] reports the cause.
-async fn close(host: &Shared, link: &Link) {
-    if !link.up {
-        return;
+impl Port {
+    fn new(name: &str) -> Self {
+        Self {
+            hairpin: name.starts_with(HOST_END),
+            pinned: None,
+            with_sources: None,
+            admission: Weak::new(),
+            condition: Condition::Normal,
+        }
     }
-    match host.nl.set_down(link).await {
-        Ok(()) => tracing::warn!(port = %link.name, "closed a port, because named networks need BPF"),
-        Err(error) => tracing::warn!(%error, "a port of a named network is not isolated"),
-    }
-}
 
-async fn close_without_lease(host: &Shared, link: &Link) -> Result<(), NetError> {
-    tracing::info!(port = %link.name, "closing a port, because this host is on hold or has no lease for its address");
-    match host.nl.set_down(link).await {
-        // The container has ended.
-        Err(error) if error.errno() == Some(libc::ENODEV) => Ok(()),
-        result => result,
+    async fn close(&mut self, host: &Shared, link: &Link, reason: Reason) -> Result<(), NetError> {
+        self.condition = Condition::Closed;
+        if !link.up {
+            return Ok(());
+        }
+        tracing::warn!(port = %link.name, %reason, "closing a port");
+        match host.nl.set_down(link).await {
+            // The container has ended.
+            Err(error) if error.errno() == Some(libc::ENODEV) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Puts the port into the bridge and sets it up. Returns the end of its grace time instead, if it may still do so by itself.
+    async fn open(
+        &mut self,
+        host: &Shared,
+        now: Now,
+        link: &Link,
+        bridge: &Link,
+        repairs: &mut Repairs,
+    ) -> Option<Now> {
+        let before = std::mem::replace(&mut self.condition, Condition::Normal);
+        let fault = bridge_check::port_fault(Some(link), bridge, None)?;
+        let since = match before {
+            Condition::Normal => Some(now),
+            Condition::Misconfigured(since) => Some(since),
+            Condition::Closed => None,
+        };
+        if let Some(since) = since
+            && fault != NOT_IN_BRIDGE
+            && now < since + GRACE
+        {
+            self.condition = Condition::Misconfigured(since);
+            return Some(since + GRACE);
+        }
+        match bridge::reset_container_port(&host.nl, link, bridge, self.hairpin).await {
+            Ok(()) if matches!(before, Condition::Closed) => {}
+            // The container has ended.
+            Err(error) if error.errno() == Some(libc::ENODEV) => {}
+            result => repairs.add("container", format!("{} {fault}", link.name), result),
+        }
+        None
+    }
+
+    /// Changes nothing in the kernel. Returns when to look again, because the end of an admission causes no notification.
+    fn leave(&mut self, now: Now, facts: Facts) -> Option<Now> {
+        if !matches!(self.condition, Condition::Closed) {
+            self.condition = Condition::Normal;
+            return None;
+        }
+        let afterwards = Facts {
+            is_admitting: false,
+            ..facts
+        };
+        (afterwards.verdict() == Verdict::Open).then_some(now + REOPEN_INTERVAL)
     }
 }
 
@@ -180,18 +245,17 @@ const SOURCE_CHECK: Function = Function {
 impl Ports {
     pub(crate) fn new(on_deleted: OnDeleted) -> Self {
         Self {
-            hairpin: BTreeMap::new(),
-            misconfigured: BTreeMap::new(),
-            pinned: BTreeMap::new(),
-            admitting: BTreeMap::new(),
+            by_index: BTreeMap::new(),
             on_deleted,
-            allowing: BTreeMap::new(),
             free: None,
             isolation: Isolation::default(),
             lease: Lease::default(),
-            closed: BTreeSet::new(),
-            reopen_at: None,
+            deadline: None,
         }
+    }
+
+    fn entry(&mut self, ifindex: u32, name: &str) -> &mut Port {
+        self.by_index.entry(ifindex).or_insert_with(|| Port::new(name))
     }
 
     /// Attaches the BPF program to a port. Without the program, its traffic takes the bridge, and its source addresses are not
@@ -204,11 +268,7 @@ impl Ports {
     ) -> Result<(), DatapathError> {
         let PortInfo { ifindex, name, .. } = port;
         let has_networks = checked(config, port).is_some_and(|sender| sender.sources != Sources::None);
-        if has_networks {
-            self.allowing.insert(*ifindex, port.clone())
-        } else {
-            self.allowing.remove(ifindex)
-        };
+        self.entry(*ifindex, name).with_sources = has_networks.then(|| port.clone());
         let Some(datapath) = datapath else { return Ok(()) };
         // A floating address goes on working while the daemon restarts.
         let is_adopted = has_networks && self.free.is_none() && datapath.sources().contains_key(ifindex);
@@ -239,16 +299,14 @@ impl Ports {
     /// forgotten the receiver, which it does while the fast path carries all that the receiver sends.
     async fn pin_mac(&mut self, host: &Shared, link: &Link) {
         let wanted = checked_mac(&host.config, link);
-        let earlier = self.pinned.get(&link.index).copied();
+        let known = self.entry(link.index, &link.name);
+        let earlier = known.pinned;
         let Some(port) = link.port else { return };
         if wanted == earlier && port.floods_unicast() == wanted.is_none() {
             return;
         }
         match bridge::pin_mac(&host.nl, link, earlier, wanted).await {
-            Ok(()) => {
-                self.pinned.remove(&link.index);
-                self.pinned.extend(wanted.map(|mac| (link.index, mac)));
-            }
+            Ok(()) => known.pinned = wanted,
             // The container has ended, or the next reconciliation tries again.
             Err(error) => tracing::debug!(%error, "a container's MAC address is not pinned to its port"),
         }
@@ -257,21 +315,28 @@ impl Ports {
     /// Sets the additional source addresses of containers.
     pub(crate) fn set_free_sources(&mut self, config: &Config, overlays: &mut Overlays, free: FreeSources) {
         self.free = Some(free);
-        for port in self.allowing.clone().values() {
+        let affected = Vec::from_iter(
+            self.by_index
+                .values()
+                .filter_map(|port| port.with_sources.clone()),
+        );
+        for port in &affected {
             let _logged = self.attach_program(config, overlays.programs_mut(), port);
         }
     }
 
     /// Returns the networks from which the container behind a port may send.
     pub(crate) fn allowed(&self, ifindex: u32) -> &[IpNetwork] {
-        let sender = self.allowing.get(&ifindex).and_then(|port| port.sender.as_ref());
+        let sender = self
+            .by_index
+            .get(&ifindex)
+            .and_then(|port| port.with_sources.as_ref()?.sender.as_ref());
         sender.map_or(&[], |sender| sender.sources.networks())
     }
 
     /// Returns the time at which [`Self::repair`] has to look at a misconfigured or closed port again.
     pub(crate) fn next_deadline(&self) -> Option<Now> {
-        let ends_of_grace = self.misconfigured.values().map(|since| *since + GRACE);
-        ends_of_grace.chain(self.reopen_at).min()
+        self.deadline
     }
 
     /// Applies source validation to a port that is being attached or changed.
@@ -282,7 +347,7 @@ impl Ports {
         link: &Link,
     ) -> Result<PortHold, DatapathError> {
         self.update(host, overlays, link).await?;
-        let known = self.admitting.entry(link.index).or_default();
+        let known = &mut self.entry(link.index, &link.name).admission;
         let token = known.upgrade().unwrap_or_default();
         *known = Arc::downgrade(&token);
         Ok(PortHold(token))
@@ -315,10 +380,8 @@ impl Ports {
             forget(datapath, ifindex);
         }
         self.isolation.remove(ifindex);
-        self.allowing.remove(&ifindex);
-        self.pinned.remove(&ifindex);
         // The name is checked too, because a scan that noticed the deletion first has already forgotten the port.
-        let was_port = self.hairpin.remove(&ifindex).is_some() || is_port(name);
+        let was_port = self.by_index.remove(&ifindex).is_some() || is_port(name);
         if was_port {
             tell(host, PortChange::Deleted(ifindex)).await;
             (self.on_deleted)(name);
@@ -338,8 +401,7 @@ impl Ports {
             // The BPF program stays attached: traffic to known addresses does not need the bridge.
             return true;
         }
-        let hairpin = link.name.starts_with(HOST_END);
-        self.hairpin.entry(link.index).or_insert(hairpin);
+        self.entry(link.index, &link.name);
         set_limited(overlays.programs_mut(), link.index, link.bandwidth.is_set());
         // This notification may be older than the admission of the port, and must not undo it.
         if link.up || link.alias.is_some() {
@@ -356,11 +418,10 @@ impl Ports {
             .iter()
             .filter(|link| link.master == Some(bridge) && is_port(&link.name));
         let present: BTreeMap<u32, &Link> = present.map(|link| (link.index, link)).collect();
-        self.hairpin.retain(|index, _| alive.contains(index));
-        self.allowing.retain(|index, _| alive.contains(index));
-        self.pinned.retain(|index, _| alive.contains(index));
-        let hairpin = |link: &&Link| (link.index, link.port.is_some_and(|port| port.hairpin));
-        self.hairpin.extend(present.values().map(hairpin));
+        self.by_index.retain(|index, _| alive.contains(index));
+        for link in present.values() {
+            self.entry(link.index, &link.name).hairpin = link.port.is_some_and(|port| port.hairpin);
+        }
         let ports: Vec<PortInfo> = present.values().map(|link| info(link)).collect();
         let senders = ports.iter().filter_map(|port| checked(&host.config, port));
         let all = ports.iter().filter_map(|port| port.sender.as_ref());
@@ -389,10 +450,11 @@ impl Ports {
     /// Sets the ports down whose addresses this ephemeral host may not use, and takes such addresses from the bridge.
     pub(crate) async fn close_forbidden(&mut self, host: &Shared) -> anyhow::Result<()> {
         for link in host.nl.links().await? {
-            let is_open = link.up && self.hairpin.contains_key(&link.index);
-            if is_open && self.lease.forbids(&link) == Some(true) {
-                self.closed.insert(link.index);
-                close_without_lease(host, &link).await?;
+            if let Some(port) = self.by_index.get_mut(&link.index)
+                && link.up
+                && self.lease.forbids(&link) == Some(true)
+            {
+                port.close(host, &link, Reason::NoLease).await?;
             }
         }
         if let Some(allowed) = self.lease.allowed() {
@@ -412,76 +474,40 @@ impl Ports {
         links: &[Link],
         repairs: &mut Repairs,
     ) {
-        self.admitting.retain(|_, token| token.strong_count() > 0);
         let can_isolate = overlays.port_programs().is_ok();
-        let mut misconfigured = std::mem::take(&mut self.misconfigured);
-        let closed = std::mem::take(&mut self.closed);
-        self.reopen_at = None;
+        let mut deadlines = Vec::new();
         for link in links.iter().filter(|link| !link.is_unfinished) {
-            let was_closed = closed.contains(&link.index);
-            let is_forbidden = self.lease.forbids(link);
-            if self.admitting.contains_key(&link.index) {
-                if was_closed {
-                    self.closed.insert(link.index);
-                }
-                // The end of an admission causes no notification.
-                if was_closed && is_forbidden == Some(false) {
-                    self.reopen_at = Some(now + REOPEN_INTERVAL);
-                }
+            let looks_ours = is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
+            if !looks_ours && !self.by_index.contains_key(&link.index) {
                 continue;
             }
-            let known = self.hairpin.get(&link.index).copied();
-            let is_ours = known.is_some()
-                || is_port(&link.name) && link.master.is_none_or(|master| master == bridge.index);
-            if !is_ours {
-                continue;
-            }
-            match is_forbidden {
-                Some(true) => {
-                    self.closed.insert(link.index);
-                    if link.up
-                        && let Err(error) = close_without_lease(host, link).await
-                    {
+            let lacks_lease = self.lease.forbids(link);
+            let lacks_isolation = if can_isolate {
+                Some(false)
+            } else {
+                self.isolation.is_needed_for(&info(link))
+            };
+            let port = self.entry(link.index, &link.name);
+            let facts = Facts {
+                is_up: link.up,
+                is_admitting: port.admission.strong_count() > 0,
+                lacks_lease,
+                lacks_isolation,
+            };
+            match facts.verdict() {
+                Verdict::Open => deadlines.extend(port.open(host, now, link, bridge, repairs).await),
+                Verdict::Leave => deadlines.extend(port.leave(now, facts)),
+                Verdict::Closed(reason) => {
+                    if let Err(error) = port.close(host, link, reason).await {
                         repairs.add(
                             "container",
-                            format!("{} is up without a lease", link.name),
+                            format!("{} is up, although {reason}", link.name),
                             Err(error),
                         );
                     }
-                    continue;
                 }
-                // An earlier daemon may have closed it.
-                None if !link.up => continue,
-                Some(false) | None => {}
-            }
-            if !can_isolate {
-                match self.isolation.is_needed_for(&info(link)) {
-                    Some(true) => {
-                        close(host, link).await;
-                        continue;
-                    }
-                    // An earlier daemon may have closed it.
-                    None if !link.up => continue,
-                    Some(false) | None => {}
-                }
-            }
-            let Some(fault) = bridge_check::port_fault(Some(link), bridge, None) else {
-                continue;
-            };
-            let since = misconfigured.remove(&link.index).unwrap_or(now);
-            if fault != NOT_IN_BRIDGE && !was_closed && now < since + GRACE {
-                self.misconfigured.insert(link.index, since);
-                continue;
-            }
-            let hairpin = known.unwrap_or_else(|| link.name.starts_with(HOST_END));
-            let result = bridge::reset_container_port(&host.nl, link, bridge, hairpin).await;
-            if was_closed && result.is_ok() {
-                continue;
-            }
-            // The container may have ended meanwhile.
-            if result.as_ref().err().and_then(NetError::errno) != Some(libc::ENODEV) {
-                repairs.add("container", format!("{} {fault}", link.name), result);
             }
         }
+        self.deadline = deadlines.into_iter().min();
     }
 }

@@ -1,0 +1,87 @@
+//! Decides whether a port has to be up or down. No I/O.
+
+use std::fmt;
+
+/// Why weave keeps a port down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reason {
+    NoLease,
+    NoIsolation,
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NoLease => "this host is on hold or has no lease for its address",
+            Self::NoIsolation => "named networks need BPF",
+        })
+    }
+}
+
+/// State that a port has to have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// Up, and in the bridge.
+    Open,
+    Closed(Reason),
+    /// The present one.
+    Leave,
+}
+
+/// What the verdict depends on. `None` means that the node has yet to tell.
+#[derive(Clone, Copy)]
+pub(super) struct Facts {
+    pub is_up: bool,
+    /// Whether the port waits for its rules. Whoever attaches it then sets it up.
+    pub is_admitting: bool,
+    pub lacks_lease: Option<bool>,
+    pub lacks_isolation: Option<bool>,
+}
+
+impl Facts {
+    pub fn verdict(self) -> Verdict {
+        if self.is_admitting {
+            return Verdict::Leave;
+        }
+        for (applies, reason) in [
+            (self.lacks_lease, Reason::NoLease),
+            (self.lacks_isolation, Reason::NoIsolation),
+        ] {
+            match applies {
+                Some(true) => return Verdict::Closed(reason),
+                // An earlier daemon may have closed it.
+                None if !self.is_up => return Verdict::Leave,
+                Some(false) | None => {}
+            }
+        }
+        Verdict::Open
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_opens_or_closes_only_on_certain_knowledge() {
+        let answers = [None, Some(false), Some(true)];
+        for both in answers
+            .into_iter()
+            .flat_map(|first| answers.map(|second| [first, second]))
+        {
+            let [lacks_lease, lacks_isolation] = both;
+            let verdict = |is_up, is_admitting| {
+                Facts {
+                    is_up,
+                    is_admitting,
+                    lacks_lease,
+                    lacks_isolation,
+                }
+                .verdict()
+            };
+            assert_eq!(verdict(false, false) == Verdict::Open, both == [Some(false); 2]);
+            assert_eq!(verdict(true, false) != Verdict::Open, both.contains(&Some(true)));
+            assert_eq!(verdict(false, true), Verdict::Leave);
+        }
+    }
+}
