@@ -17,7 +17,10 @@ fn check_absurd_requests(host: &Host, container: &str) -> Result<()> {
         let response = host.sh(&format!("{curl} http://weave/v1/{route} -d '{body}'"))?;
         Ok(serde_json::from_str(&response)?)
     };
-    let response = post("host-addresses/remove", json!({"addresses": ["ff02::1/64"]}))?;
+    let response = post(
+        "host-addresses/remove",
+        json!({"wanted": [{"Exact": "ff02::1/64"}]}),
+    )?;
     ensure!(response["code"] == "rejected", "{response}");
 
     let found = post("endpoints/find", json!({"target": {"named": container}}))?;

@@ -14,6 +14,7 @@ use nix::sys::signal::{Signal, raise};
 use tokio::sync::{mpsc, oneshot, watch};
 use weave_api::http::Readiness;
 use weave_compat::http::Status;
+use weave_endpoints::Endpoints;
 use weave_kube::agent::{self, RingIsLost};
 use weave_kube::api::Api;
 use weave_kube::settings::Settings;
@@ -34,6 +35,7 @@ pub(super) struct Parts {
     pub(super) settings: Settings,
     pub(super) node: NodeHandle,
     pub(super) host: HostHandle,
+    pub(super) endpoints: Endpoints,
     pub(super) status: Status,
     pub(super) readiness: watch::Sender<Readiness>,
     /// If the password follows the cluster's Secret: the one in use, and the queue that restarts the daemon with a first one.
@@ -46,6 +48,7 @@ pub(super) async fn run(parts: Parts) {
         settings,
         node,
         host,
+        endpoints,
         status,
         readiness,
         secret,
@@ -60,7 +63,7 @@ pub(super) async fn run(parts: Parts) {
             *state = Err("the node has no address in the pod network yet: see 'weave doctor'".to_owned())
         });
         retry("give the bridge an address", || {
-            bridge::expose(&settings.expose, &node, &host)
+            bridge::expose(&settings.expose, &endpoints)
         })
         .await;
         let addresses = Vec::from_iter(host.addresses(Use::Expose).iter().map(|one| one.ip().to_string()));

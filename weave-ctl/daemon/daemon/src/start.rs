@@ -407,6 +407,7 @@ async fn run_once(
             settings,
             node: handle.clone(),
             host: host.clone(),
+            endpoints: containers.endpoints.clone(),
             status: status.clone(),
             readiness,
             secret: options

@@ -12,7 +12,7 @@ use weave_policy::workload::Labels;
 use weave_types::address::IpNetwork;
 use weave_types::sources::Sources;
 
-use super::{Env, Failure, container, note, owner};
+use super::{Env, Failure, container, expose, note};
 
 /// How a container is attached.
 pub struct Settings {
@@ -87,7 +87,7 @@ pub async fn attach(
     if !settings.rewrite_hosts && !settings.add_hosts.is_empty() {
         note("WARNING: --add-host has no effect without --rewrite-hosts");
     }
-    owner::warn_of_overlaps(&wanted, &nl, &env.bridge).await;
+    expose::warn_of_overlaps(&wanted, &nl, &env.bridge).await;
     warn_of_exit(&wanted, &running.opened.ns, env).await;
     let client = env.client();
     let request = Attach {

@@ -16,11 +16,9 @@ pub mod dns_lookup;
 pub mod expose;
 mod names;
 pub mod network;
-mod owner;
 mod podman;
 pub mod ps;
 pub mod service;
-mod subnets;
 
 use weave_client::output::{note, out};
 use weave_client::{Env, Failure, Outcome, need_root};

@@ -1,11 +1,12 @@
 //! Changes the services of this host, and the addresses that it needs for them (docs/reference/services.md).
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use weave_api_types::Report;
 use weave_api_types::v1::Operation;
 use weave_api_types::v1::addresses::AddressUse;
 use weave_api_types::v1::services::{AddService, BindService, RemoveService, ServiceKind};
+use weave_endpoints::host::RemoveHostAddresses;
 use weave_endpoints::{Record, Wanted};
 use weave_linux::expose::OWNER;
 use weave_linux::gateway::Use;
@@ -14,7 +15,6 @@ use weave_linux::{Netlink, bridge};
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 
 use super::names::Names;
-use super::subnets::Subnets;
 use super::{Env, Failure, Outcome, expose, need_root, note};
 
 /// A service to add.
@@ -92,8 +92,18 @@ async fn release_addresses(before: Option<&Report>, env: &Env) -> Outcome {
         let needed = for_services(before.unwrap_or(&now));
         unused.retain(|address| !needed.contains(address));
     }
-    expose::remove(&unused, Some(AddressUse::Service), env).await?;
-    Ok(())
+    let request = RemoveHostAddresses {
+        wanted: unused.into_iter().map(Wanted::Exact).collect(),
+        purpose: Some(AddressUse::Service),
+    };
+    env.client().send(&request).await.map(drop)
+}
+
+fn is_on_named_network(report: &Report, ip: IpAddr) -> bool {
+    report
+        .networks
+        .iter()
+        .any(|one| IpNetwork::from(one.subnet).contains(ip))
 }
 
 fn parse<T: std::str::FromStr<Err: std::fmt::Display>>(text: &str) -> Result<T, Failure> {
@@ -127,17 +137,16 @@ async fn change(
     // This fails with the usual message if the daemon is not running.
     let before = client.report().await?;
     let access = expose::Access::ServicesOnly;
-    let named = Subnets::read(&client).await?;
     let sent = async {
         // The addresses that the host has for other reasons must outlast these reasons. But they must not keep a
         // named network in existence that the service has nothing to do with.
         for one in &before.host_addresses {
             let address: IpNetwork = parse(&one.address)?;
-            if !named.contains(address.ip()) {
-                client.send(&expose::request(vec![address], access)).await?;
+            if !is_on_named_network(&before, address.ip()) {
+                expose::add(&[Wanted::Exact(address)], access, None, env).await?;
             }
         }
-        let missing = missing_subnets(&targets, &named, env).await?;
+        let missing = missing_subnets(&targets, &before, env).await?;
         let added = expose::add(&missing, access, None, env).await?;
         client.send(request).await.map(|_| added)
     };
@@ -165,12 +174,12 @@ async fn change(
 /// Returns the subnets in which this host still needs an address: one for each local target with which it shares no
 /// subnet, or the default subnet if the host would otherwise have no address. Addresses on named networks don't
 /// count, as they may be gateways, which go with their containers.
-async fn missing_subnets(targets: &[Target], named: &Subnets, env: &Env) -> Result<Vec<Wanted>, Failure> {
+async fn missing_subnets(targets: &[Target], report: &Report, env: &Env) -> Result<Vec<Wanted>, Failure> {
     let nl = Netlink::current().await?;
     let name = &env.bridge;
     let (_, exposed) = bridge::exposed(&nl, name).await?;
     let mut present: Vec<Cidr> = exposed.iter().map(|cidr| cidr.network()).collect();
-    present.retain(|subnet| !named.contains(subnet.ip()));
+    present.retain(|subnet| !is_on_named_network(report, subnet.ip()));
     let mut missing = Vec::new();
     for target in targets {
         let records = crate::container::records(&target.host, env).await?;

@@ -206,6 +206,15 @@ impl Exposure {
             .collect()
     }
 
+    /// Returns the addresses that containers have as their gateway.
+    pub(crate) fn gateways(&self) -> Vec<IpNetwork> {
+        let list = self.published.borrow();
+        list.iter()
+            .filter(|one| one.uses.contains(&Use::Gateway))
+            .map(|one| one.cidr)
+            .collect()
+    }
+
     /// Returns the addresses for the report.
     pub(crate) fn status(&self) -> Vec<HostAddress> {
         let describe = |one: &Exposed| HostAddress {

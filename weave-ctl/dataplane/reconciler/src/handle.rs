@@ -181,6 +181,12 @@ impl HostHandle {
         self.0.exposure.addresses(purpose)
     }
 
+    /// Returns the addresses of the bridge that containers have as their gateway.
+    #[must_use]
+    pub fn gateways(&self) -> Vec<IpNetwork> {
+        self.0.exposure.gateways()
+    }
+
     /// Gives the bridge addresses for a use (`weave expose`).
     ///
     /// # Errors

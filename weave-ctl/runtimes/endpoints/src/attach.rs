@@ -420,30 +420,12 @@ impl Attaching {
         for address in &outdated {
             // The network may end with this address. If it has no successor, the request for a new address says so.
             if let Some(name) = before.network_of(*address) {
-                let _ = self.subnet_of(name).await;
+                let _ = self.slot.state.control.subnet_of(name).await;
             }
         }
         self.slot.unplug(before, None).await?;
         self.slot.release(Some(before), Some(outdated.clone())).await?;
         Ok(outdated)
-    }
-
-    /// Returns the subnet of the active network with this name. One that has lost its subnet to another network gets a
-    /// new one, and an external one is put in force.
-    async fn subnet_of(&self, name: &NetworkName) -> Result<Cidr, Error> {
-        let node = &self.slot.state.control.node;
-        let networks = node.networks();
-        let active = networks.named(name.as_str());
-        if let Some(active) = active.filter(|active| !networks.is_external(active.network.subnet)) {
-            return Ok(active.network.subnet);
-        }
-        let known = active.or_else(|| networks.all().iter().find(|entry| entry.network.name == *name));
-        let known = known.ok_or_else(|| Error::NoNetwork(name.clone()))?;
-        let spec = NetworkSpec {
-            internal: Some(known.network.internal),
-            ..NetworkSpec::from(name.clone())
-        };
-        Ok(node.hold_network(spec, Holder::Addresses).await?.subnet)
     }
 
     /// Adds an address to the record, if it is on the network that was meant.
@@ -552,7 +534,7 @@ impl Attaching {
         }
         let subnet = match wanted {
             Wanted::Exact(cidr) => return self.claim(record, *cidr).await.map(|()| Assigned::given(*cidr)),
-            Wanted::Network(name) => self.subnet_of(name).await?,
+            Wanted::Network(name) => self.slot.state.control.subnet_of(name).await?,
             Wanted::Any(subnet) => {
                 let default = state.settings.default_subnet.ok_or(Error::NoAllocation)?;
                 subnet.unwrap_or(default)
@@ -590,19 +572,15 @@ impl Attaching {
         })
     }
 
-    /// Claims an IPv4 address. An IPv6 address is only checked not to be one that another container's address implies.
+    /// Claims an address, unless Docker has done so through the IPAM driver.
     async fn claim(&self, record: &Record, address: IpNetwork) -> Result<(), Error> {
-        let settings = &self.slot.state.settings;
-        let control = &self.slot.state.control;
-        if record.runtime == Runtime::Plugin || settings.default_subnet.is_none() {
+        if record.runtime == Runtime::Plugin {
             return Ok(());
         }
-        settings.ipv6.map_or(Ok(()), |range| range.check_given(address))?;
-        for cidr in ipv4(&[address]) {
-            let claimed = control.claim(&record.owner, cidr, record.runtime.lease());
-            claimed.await.map_err(Error::Claim)?;
-        }
-        Ok(())
+        self.slot
+            .state
+            .claim(&record.owner, address, record.runtime.lease())
+            .await
     }
 
     /// Makes or changes the pair of interfaces. The container can use new addresses only once its rules are enforced.

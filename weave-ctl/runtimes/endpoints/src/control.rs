@@ -18,9 +18,10 @@ use weave_node::{ContainerLife, Detail, Input, RequestError};
 use weave_node_handle::{Allocation, NodeHandle};
 use weave_reconciler::HostHandle;
 use weave_store::Store;
-use weave_types::address::{Address, Cidr};
+use weave_types::address::{Address, Cidr, IpNetwork, ipv4};
+use weave_types::network::{Holder, NetworkName, NetworkSpec};
 
-use crate::{Endpoints, Error, Record};
+use crate::{Endpoints, Error, Record, State};
 
 /// Time after which a request with a time limit fails if only another host could answer it.
 const WAIT_FOR_PEER: Duration = Duration::from_secs(15);
@@ -99,6 +100,24 @@ impl ControlPlane {
     /// If the daemon is stopping.
     pub async fn lookup(&self, owner: &str) -> Result<Vec<Cidr>, RequestError> {
         self.node.addresses_of(owner).await
+    }
+
+    /// Returns the subnet of the active network with this name. One that has lost its subnet to another network gets a
+    /// new one, and an external one is put in force.
+    pub(crate) async fn subnet_of(&self, name: &NetworkName) -> Result<Cidr, Error> {
+        let node = &self.node;
+        let networks = node.networks();
+        let active = networks.named(name.as_str());
+        if let Some(active) = active.filter(|active| !networks.is_external(active.network.subnet)) {
+            return Ok(active.network.subnet);
+        }
+        let known = active.or_else(|| networks.all().iter().find(|entry| entry.network.name == *name));
+        let known = known.ok_or_else(|| Error::NoNetwork(name.clone()))?;
+        let spec = NetworkSpec {
+            internal: Some(known.network.internal),
+            ..NetworkSpec::from(name.clone())
+        };
+        Ok(node.hold_network(spec, Holder::Addresses).await?.subnet)
     }
 
     /// Returns all owners with their addresses.
@@ -221,6 +240,25 @@ impl ControlPlane {
     #[must_use]
     pub fn dns_address(&self) -> Option<SocketAddrV4> {
         Some(self.dns.as_ref()?.address())
+    }
+}
+
+impl State {
+    /// Claims an IPv4 address. An IPv6 address is only checked not to be one that another address implies.
+    pub(crate) async fn claim(&self, owner: &str, address: IpNetwork, lease: Lease) -> Result<(), Error> {
+        if self.settings.default_subnet.is_none() {
+            return Ok(());
+        }
+        self.settings
+            .ipv6
+            .map_or(Ok(()), |range| range.check_given(address))?;
+        for cidr in ipv4(&[address]) {
+            self.control
+                .claim(owner, cidr, lease)
+                .await
+                .map_err(Error::Claim)?;
+        }
+        Ok(())
     }
 }
 

@@ -33,6 +33,7 @@ mod degraded;
 mod detach;
 mod error;
 mod files;
+pub mod host;
 mod namespace;
 mod networks;
 mod past;

@@ -2,20 +2,17 @@
 
 use std::sync::Arc;
 
-use weave_api_types::v1::addresses::{AddHostAddresses, AddressUse, RemoveHostAddresses};
 use weave_api_types::v1::services::{AddService, BindService, RemoveService, ServiceKind};
 use weave_api_types::v1::{Done, Error};
 use weave_cni::execute::Cni;
 use weave_endpoints::Endpoints;
+use weave_endpoints::host::{AddHostAddresses, HostAddresses, RemoveHostAddresses};
 use weave_inspect::Inspector;
 use weave_inspect::messages::{ClusterView, Outcome, RunProbe, Wanted};
-use weave_linux::expose::Masquerade;
-use weave_linux::gateway::Use;
 use weave_linux::service::{Kind, Service, Target};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
 use weave_services::{ServiceChange, Services};
-use weave_types::usable;
 
 use super::{Routes, endpoints, networks, policy, rejected};
 
@@ -60,40 +57,15 @@ pub(crate) fn routes() -> Routes<Arc<Host>> {
         .with_raw(endpoints::CNI, endpoints::describe_cni, endpoints::run_cni)
 }
 
-fn purpose(purpose: AddressUse) -> Use {
-    match purpose {
-        AddressUse::Service => Use::Service,
-        AddressUse::Gateway => Use::Gateway,
-        AddressUse::Expose => Use::Expose,
+async fn add_addresses(host: Arc<Host>, request: AddHostAddresses) -> Result<HostAddresses, Error> {
+    match host.endpoints.add_host_addresses(request, None).await {
+        Err(weave_endpoints::Error::Control(error)) => Err(weave_compat::http::expose_error(error).into()),
+        added => Ok(added?),
     }
 }
 
-async fn add_addresses(host: Arc<Host>, request: AddHostAddresses) -> Result<Done, Error> {
-    for address in &request.addresses {
-        usable::interface_address(*address).map_err(rejected)?;
-    }
-    let masquerade = if request.masquerade {
-        Masquerade::On
-    } else {
-        Masquerade::Off
-    };
-    let purpose = purpose(request.purpose);
-    host.kernel
-        .expose(&request.addresses, purpose, masquerade)
-        .await
-        .map_err(weave_compat::http::expose_error)?;
-    Ok(Done {})
-}
-
-async fn remove_addresses(host: Arc<Host>, request: RemoveHostAddresses) -> Result<Done, Error> {
-    // Other unusable addresses may be left from Weave Net, and can be removed.
-    for address in &request.addresses {
-        usable::server(address.ip()).map_err(rejected)?;
-    }
-    host.kernel
-        .hide(&request.addresses, request.purpose.map(purpose))
-        .await?;
-    Ok(Done {})
+async fn remove_addresses(host: Arc<Host>, request: RemoveHostAddresses) -> Result<HostAddresses, Error> {
+    Ok(host.endpoints.remove_host_addresses(request).await?)
 }
 
 fn targets(texts: &[String]) -> Result<Vec<Target>, Error> {

@@ -3,29 +3,26 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use weave_endpoints::Wanted;
-use weave_ipam::operations::ClaimOptions;
-use weave_linux::expose::{Masquerade, OWNER};
-use weave_linux::gateway::Use;
-use weave_linux::time_limit;
-use weave_node_handle::{Allocation, NodeHandle};
-use weave_reconciler::HostHandle;
-use weave_types::address::{IpNetwork, ipv4};
+use weave_api_types::v1::addresses::AddressUse;
+use weave_endpoints::host::AddHostAddresses;
+use weave_endpoints::{Endpoints, Wanted};
+use weave_linux::expose::Masquerade;
 
 /// Maximum wait for an address, after which the caller reports the problem and tries again.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Exposes the addresses that `words`, the content of `WEAVE_EXPOSE_IP`, ask for. A repetition gets the same addresses.
-pub(super) async fn expose(words: &[String], node: &NodeHandle, host: &HostHandle) -> Result<()> {
+pub(super) async fn expose(words: &[String], endpoints: &Endpoints) -> Result<()> {
     let (wanted, masquerade) = parse(words).context("invalid WEAVE_EXPOSE_IP")?;
-    node.prime().await?;
-    let mut addresses = Vec::new();
-    for one in wanted {
-        let address =
-            time_limit::within(TIMEOUT, "the address allocator", acquire(one, node, host)).await??;
-        addresses.push(address);
-    }
-    Ok(host.expose(&addresses, Use::Expose, masquerade).await?)
+    endpoints.control().node.prime().await?;
+    let request = AddHostAddresses {
+        wanted,
+        purpose: AddressUse::Expose,
+        masquerade: masquerade == Masquerade::On,
+        name: None,
+    };
+    endpoints.add_host_addresses(request, Some(TIMEOUT)).await?;
+    Ok(())
 }
 
 /// Parses arguments of `weave expose`, to which Weave Net passes the variable.
@@ -51,36 +48,6 @@ fn parse(words: &[String]) -> Result<(Vec<Wanted>, Masquerade)> {
         wanted.push(Wanted::Any(None));
     }
     Ok((wanted, masquerade))
-}
-
-async fn acquire(wanted: Wanted, node: &NodeHandle, host: &HostHandle) -> Result<IpNetwork> {
-    match wanted {
-        Wanted::Network(name) => {
-            anyhow::bail!("WEAVE_EXPOSE_IP takes no named network: run 'weave expose --network {name}'")
-        }
-        Wanted::Any(subnet) => {
-            let allocation = Allocation {
-                subnet,
-                ..Allocation::default()
-            };
-            Ok(node.allocate(OWNER, allocation).await?.into())
-        }
-        Wanted::Exact(address) => {
-            if let Some(range) = host.config().ipv6 {
-                range.check_given(address)?;
-            }
-            // The allocator manages only IPv4 addresses.
-            let managed = ipv4(&[address]).next();
-            if let Some(cidr) = managed {
-                let options = ClaimOptions {
-                    is_container: false,
-                    no_error_on_unknown: false,
-                };
-                node.claim(OWNER, cidr, options).await?;
-            }
-            Ok(address)
-        }
-    }
 }
 
 #[cfg(test)]

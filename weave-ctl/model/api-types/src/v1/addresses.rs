@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weave_types::address::IpNetwork;
 
-use super::{Access, Done, Route, schema};
+use super::{Access, Route, schema};
 use crate::operation;
 
 /// Purpose of a host address. Each admits all traffic that those before it admit.
@@ -20,29 +20,6 @@ pub enum AddressUse {
     /// `weave expose`, and a Kubernetes node.
     Expose,
 }
-
-/// Adds addresses to the bridge: all of them, or none. The caller allocates them first.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct AddHostAddresses {
-    #[schema(value_type = Vec<schema::Network>)]
-    pub addresses: Vec<IpNetwork>,
-    pub purpose: AddressUse,
-    /// Whether traffic between their subnets and other networks is masqueraded.
-    pub masquerade: bool,
-}
-operation!(AddHostAddresses => Done, Route::post("/v1/host-addresses/add", Access::Operator));
-
-/// Removes a use from addresses of the bridge. An address goes with its last use.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct RemoveHostAddresses {
-    #[schema(value_type = Vec<schema::Network>)]
-    pub addresses: Vec<IpNetwork>,
-    /// Defaults to `expose`, or to all uses if an address does not have that one.
-    pub purpose: Option<AddressUse>,
-}
-operation!(RemoveHostAddresses => Done, Route::post("/v1/host-addresses/remove", Access::Operator));
 
 /// Replaces this host's address ring with the conflicting ring of a peer.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]

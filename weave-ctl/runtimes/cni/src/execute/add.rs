@@ -6,7 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
+use weave_api_types::v1::addresses::AddressUse;
 use weave_endpoints::control::{Lease, Preference};
+use weave_endpoints::host::AddHostAddresses;
 use weave_endpoints::{
     Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, check_network, qualify,
 };
@@ -357,20 +359,17 @@ impl Cni {
         };
         let inside = on_network(Use::Service).find(|cidr| subnet.range().contains(cidr.addr));
         let around = on_network(Use::Gateway).find(|cidr| cidr.range().contains(subnet.addr));
-        let cidr = match inside.or(around) {
-            Some(found) => found,
-            None => {
-                let allocated =
-                    control.allocate(expose::OWNER, subnet, Preference::default(), Lease::UntilReleased);
-                let allocated = self.endpoints.within(ADDRESS_TIMEOUT, allocated).await?;
-                allocated.saved.await.map(|()| allocated.cidr)?
-            }
-        };
-        control
-            .host
-            .expose(&[cidr.into()], Use::Gateway, Masquerade::On)
-            .await?;
-        let all = ipv6::complete(self.endpoints.settings().ipv6, &[cidr.into()]);
+        let existing = inside.or(around).map(|found| Wanted::Exact(found.into()));
+        let adding = self.endpoints.add_host_addresses(
+            AddHostAddresses {
+                wanted: vec![existing.unwrap_or(Wanted::Any(Some(subnet)))],
+                purpose: AddressUse::Gateway,
+                masquerade: true,
+                name: None,
+            },
+            ADDRESS_TIMEOUT,
+        );
+        let all = ipv6::complete(self.endpoints.settings().ipv6, &adding.await?.addresses);
         Ok(all.iter().map(IpNetwork::ip).collect())
     }
 

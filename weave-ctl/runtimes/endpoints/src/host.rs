@@ -1,0 +1,222 @@
+//! The host's own addresses on the network, which are those of the bridge (control.md 7.4). Commands, CNI and Kubernetes all get
+//! them here.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use weave_api_types::operation;
+use weave_api_types::v1::addresses::AddressUse;
+use weave_api_types::v1::{Access, Route, schema};
+use weave_linux::NetError;
+use weave_linux::expose::{self, Masquerade, OWNER};
+use weave_linux::gateway::Use;
+use weave_node_handle::{Allocation, IfRemoved};
+use weave_types::address::IpNetwork;
+use weave_types::usable;
+
+use crate::control::Lease;
+use crate::{Endpoints, Error, Wanted};
+
+/// Allocates addresses for this host, and adds them to the bridge: all of them, or none. A repetition gets the same ones.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AddHostAddresses {
+    pub wanted: Vec<Wanted>,
+    pub purpose: AddressUse,
+    /// Whether traffic between their subnets and other networks is masqueraded.
+    pub masquerade: bool,
+    /// Name of the addresses in WeaveDNS.
+    pub name: Option<String>,
+}
+operation!(AddHostAddresses => HostAddresses, Route::post("/v1/host-addresses/add", Access::Operator));
+
+/// Removes a use from addresses of the bridge. An address is released, and loses its names, with its last use.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RemoveHostAddresses {
+    pub wanted: Vec<Wanted>,
+    /// Defaults to `expose`, or to all uses if an address does not have that one.
+    pub purpose: Option<AddressUse>,
+}
+operation!(RemoveHostAddresses => HostAddresses, Route::post("/v1/host-addresses/remove", Access::Operator));
+
+/// Addresses that a request has stood for, in its order.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct HostAddresses {
+    #[schema(value_type = Vec<schema::Network>)]
+    pub addresses: Vec<IpNetwork>,
+}
+
+fn use_of(purpose: AddressUse) -> Use {
+    match purpose {
+        AddressUse::Service => Use::Service,
+        AddressUse::Gateway => Use::Gateway,
+        AddressUse::Expose => Use::Expose,
+    }
+}
+
+/// Returns whether a list has an address, with any prefix length.
+fn has(list: &[IpNetwork], address: IpNetwork) -> bool {
+    list.iter().any(|one| one.ip() == address.ip())
+}
+
+impl Endpoints {
+    /// Gives this host addresses. Waits for each one at most for `limit`; see [`Self::within`].
+    ///
+    /// # Errors
+    /// If an address or the name is unusable or taken, or the kernel or the disk refuses. Nothing has changed then.
+    pub async fn add_host_addresses(
+        &self,
+        request: AddHostAddresses,
+        limit: Option<Duration>,
+    ) -> Result<HostAddresses, Error> {
+        let control = self.control();
+        let owned = Vec::from_iter(control.lookup(OWNER).await?.into_iter().map(IpNetwork::from));
+        let mut addresses = Vec::new();
+        let Err(error) = self.take_and_expose(&request, limit, &mut addresses).await else {
+            return Ok(HostAddresses { addresses });
+        };
+        // The first error is reported.
+        let exposed = control.host.addresses(Use::Service);
+        for address in addresses.into_iter().filter(|address| !has(&exposed, *address)) {
+            if let Some(name) = &request.name {
+                let _ = control.remove_names(OWNER, Some(address.ip()), Some(name)).await;
+            }
+            if !has(&owned, address) {
+                let _ = self.release_host_address(address).await;
+            }
+        }
+        Err(error)
+    }
+
+    /// Appends each address to `taken` as soon as this host owns it.
+    async fn take_and_expose(
+        &self,
+        request: &AddHostAddresses,
+        limit: Option<Duration>,
+        taken: &mut Vec<IpNetwork>,
+    ) -> Result<(), Error> {
+        let control = self.control();
+        let exposed = control.host.addresses(Use::Service);
+        for wanted in &request.wanted {
+            taken.push(match wanted {
+                // Weave Net's route `/expose` adds addresses that the allocator might refuse.
+                Wanted::Exact(address)
+                    if request.purpose != AddressUse::Expose && exposed.contains(address) =>
+                {
+                    *address
+                }
+                _ => self.within(limit, self.take_host_address(wanted)).await?,
+            });
+        }
+        if let Some(name) = &request.name
+            && self.settings().domain.is_some()
+        {
+            for address in &*taken {
+                control
+                    .node
+                    .add_name((OWNER, None), address.ip(), name, IfRemoved::Restore)
+                    .await?;
+            }
+        }
+        let masquerade = if request.masquerade {
+            Masquerade::On
+        } else {
+            Masquerade::Off
+        };
+        Ok(control
+            .host
+            .expose(taken, use_of(request.purpose), masquerade)
+            .await?)
+    }
+
+    async fn take_host_address(&self, wanted: &Wanted) -> Result<IpNetwork, Error> {
+        wanted.check()?;
+        let subnet = match wanted {
+            Wanted::Exact(address) => {
+                self.0.claim(OWNER, *address, Lease::UntilReleased).await?;
+                return Ok(*address);
+            }
+            Wanted::Network(name) => Some(self.control().subnet_of(name).await?),
+            Wanted::Any(subnet) => *subnet,
+        };
+        self.settings().default_subnet.ok_or(Error::NoAllocation)?;
+        let allocation = Allocation {
+            subnet,
+            ..Allocation::default()
+        };
+        Ok(self.control().node.allocate(OWNER, allocation).await?.into())
+    }
+
+    async fn release_host_address(&self, address: IpNetwork) -> Result<(), Error> {
+        if let IpNetwork::V4(address) = address {
+            self.control().release(OWNER, Some(address.ip().into())).await?;
+        }
+        Ok(())
+    }
+
+    /// Takes addresses from this host, as far as they have no other use.
+    ///
+    /// # Errors
+    /// If a network is unknown, or the kernel or the disk refuses.
+    pub async fn remove_host_addresses(&self, request: RemoveHostAddresses) -> Result<HostAddresses, Error> {
+        let control = self.control();
+        let mut addresses = Vec::new();
+        for wanted in &request.wanted {
+            addresses.extend(self.find_host_addresses(wanted).await?);
+        }
+        let gateways = control.host.gateways();
+        // An address is removed with its prefix length on the bridge, whatever the request says.
+        let mut exposed = self.addresses_of_bridge().await?;
+        exposed.retain(|found| has(&addresses, *found));
+        if !exposed.is_empty() {
+            control.host.hide(&exposed, request.purpose.map(use_of)).await?;
+        }
+        let left = self.addresses_of_bridge().await?;
+        for &address in addresses.iter().filter(|address| !has(&left, **address)) {
+            if self.settings().domain.is_some() {
+                control.remove_names(OWNER, Some(address.ip()), None).await?;
+            }
+            // Containers go on sending to their gateway, so no other container may get its address.
+            if !has(&gateways, address) {
+                self.release_host_address(address).await?;
+            }
+        }
+        Ok(HostAddresses { addresses })
+    }
+
+    async fn find_host_addresses(&self, wanted: &Wanted) -> Result<Vec<IpNetwork>, Error> {
+        let node = &self.control().node;
+        let subnets = match wanted {
+            Wanted::Exact(address) => {
+                // Other unusable addresses may be left from Weave Net, and can be removed.
+                usable::server(address.ip())?;
+                return Ok(vec![*address]);
+            }
+            Wanted::Any(subnet) => vec![*subnet],
+            Wanted::Network(name) => {
+                // A partition can leave several networks with one name.
+                let networks = node.networks();
+                let named = networks.all().iter().filter(|entry| entry.network.name == *name);
+                let subnets = Vec::from_iter(named.map(|entry| Some(entry.network.subnet)));
+                if subnets.is_empty() {
+                    return Err(Error::NoNetwork(name.clone()));
+                }
+                subnets
+            }
+        };
+        self.settings().default_subnet.ok_or(Error::NoAllocation)?;
+        let mut found = Vec::new();
+        for subnet in subnets {
+            found.extend(node.lookup(OWNER, subnet).await?.into_iter().map(IpNetwork::from));
+        }
+        Ok(found)
+    }
+
+    async fn addresses_of_bridge(&self) -> Result<Vec<IpNetwork>, NetError> {
+        let name = &self.control().host.config().options.weave_bridge;
+        let bridge = self.netlink().find_link(name).await?;
+        expose::addresses(self.netlink(), &bridge.ok_or(NetError::NotAttached)?).await
+    }
+}
