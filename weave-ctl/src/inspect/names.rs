@@ -197,6 +197,8 @@ fn connection(
         to: choose(&server.facing(client).addresses, &client.addresses, to),
         names: server.lookup_names(to),
         port: port.into(),
+        from_host: None,
+        to_host: None,
     }
 }
 

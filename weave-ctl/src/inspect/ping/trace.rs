@@ -218,7 +218,7 @@ impl<'a> Trace<'a> {
         // The verdict on a name covers its lookup, and the addresses that get no packet.
         if targets.len() != 1
             && let Some(own) = client.addresses.first()
-            && let Ok(verdict) = self.check(*own, text, *port).await
+            && let Ok(verdict) = self.check(question(*own, text, *port)).await
             && let Some(side) = verdict.sides.iter().find(|side| side.denied)
         {
             return Err(Fault::of_denial(side));
@@ -335,7 +335,7 @@ impl<'a> Trace<'a> {
         let listens = listeners.as_ref().map(|all| all.iter().any(serves));
         // Policy has allowed `port` above.
         let may_echo = port == ECHO
-            || matches!(self.check_pair(first, pair, source, question(source, target, ECHO)).await, Ok(reply) if !reply.denied);
+            || matches!(self.check(policy::question_of_pair(first, pair, [source, target], ECHO)).await, Ok(reply) if !reply.denied);
         let echo = async || {
             self.probe(
                 first,

@@ -202,6 +202,25 @@ pub struct CheckConnection {
     #[serde(default)]
     pub names: Vec<String>,
     pub port: ProtocolPort,
+    /// Peer name of the source's host. Needed for an address on one of Docker's bridges, which repeats on other hosts.
+    pub from_host: Option<String>,
+    /// Peer name of the host that has the destination as its own address on weave. Its services are then followed to their targets.
+    pub to_host: Option<String>,
+}
+
+impl CheckConnection {
+    /// Returns the request about two ends, without names or hosts.
+    #[must_use]
+    pub fn new(from: String, to: String, port: ProtocolPort) -> Self {
+        Self {
+            from,
+            to,
+            names: Vec::new(),
+            port,
+            from_host: None,
+            to_host: None,
+        }
+    }
 }
 operation!(CheckConnection => ConnectionVerdict, Route::post("/v1/policies/check", Access::Operator));
 

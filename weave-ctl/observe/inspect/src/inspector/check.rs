@@ -36,7 +36,7 @@ impl Inspector {
         };
         if let Some(Outcome::Failed(why)) = &outcome {
             // This host's DNS servers may give another answer than the source's.
-            if explain::addresses(&view.world, &request.to).is_err() {
+            if request.from_host.is_some() || explain::addresses(&view.world, &request.to).is_err() {
                 return Err(RequestError::bad(format!(
                     "the source's host gave no verdict on {}: {why}",
                     request.to
@@ -56,6 +56,16 @@ impl Inspector {
     fn question_for_sender(&self, view: &PolicyView, request: &CheckConnection) -> Option<RunProbe> {
         let world = &view.world;
         let address = *explain::addresses(world, &request.from).ok()?.first()?;
+        let question = |peer| RunProbe {
+            peer,
+            probe: Probe {
+                address,
+                test: Test::Check(request.clone()),
+            },
+        };
+        if let Some(peer) = &request.from_host {
+            return (!self.is_this_host(peer)).then(|| question(peer.clone()));
+        }
         let peer = view.hosts.get(&address)?.to_string();
         let targets = explain::addresses(world, &request.to).unwrap_or_default();
         let forwarded = (self.0.forwarded)();
@@ -68,11 +78,11 @@ impl Inspector {
         if targets.iter().any(is_service) || is_container && !name_rules(world, address).has_names() {
             return None;
         }
-        let test = Test::Check(request.clone());
-        Some(RunProbe {
-            peer,
-            probe: Probe { address, test },
-        })
+        Some(question(peer))
+    }
+
+    fn is_this_host(&self, peer: &str) -> bool {
+        peer == self.0.host.config().name.to_string()
     }
 
     /// As [`Self::check`], with the knowledge of this host alone.
@@ -126,24 +136,29 @@ impl Inspector {
         lookup.annotate(&mut verdict);
         if !verdict.denied
             && let Ok(target) = target.parse()
+            && let Some(entry) = self
+                .entry_at_host(&world, [source, target], request.to_host)
+                .await?
         {
-            self.follow_to_host(&world, [source, target], port, &mut verdict)
+            self.follow_to_host(&world, entry, target, port, &mut verdict)
                 .await?;
         }
         Ok(verdict)
     }
 
-    /// If the target is another host, adds its verdict on the container that it publishes or exports at that port.
-    async fn follow_to_host(
+    /// If the target is another host, returns its peer name, and the source address that it sees.
+    async fn entry_at_host(
         &self,
         world: &World,
         [source, target]: [IpAddr; 2],
-        port: Port,
-        verdict: &mut ConnectionVerdict,
-    ) -> Result<(), RequestError> {
+        on_weave: Option<String>,
+    ) -> Result<Option<(String, IpAddr)>, RequestError> {
+        if let Some(peer) = on_weave {
+            return Ok((!self.is_this_host(&peer)).then_some((peer, source)));
+        }
         let is_known = world.host.contains(&target) || world.workload(target).is_some();
         if is_known || self.0.host.config().is_kubernetes || world.policies().next().is_none() {
-            return Ok(());
+            return Ok(None);
         }
         let report = (self.0.report)(Detail::All).await?;
         let mut connections = report.router.peers.iter().flat_map(|peer| &peer.connections);
@@ -151,31 +166,34 @@ impl Inspector {
             one.name != report.router.name
                 && one.address.parse().is_ok_and(|at: SocketAddr| at.ip() == target)
         });
-        let Some(host) = found else { return Ok(()) };
+        let Some(host) = found else { return Ok(None) };
         // This host masquerades its containers.
         let address = match underlay::path_to(self.0.host.netlink(), target).await {
             Ok(path) if world.port_of(source).is_some() => path.source,
             _ => source,
         };
-        let request = CheckConnection {
-            from: address.to_string(),
-            to: target.to_string(),
-            names: Vec::new(),
-            port: port.into(),
-        };
+        Ok(Some((host.name.clone(), address)))
+    }
+
+    /// Adds a host's verdict on the containers that it publishes or exports at a port.
+    async fn follow_to_host(
+        &self,
+        world: &World,
+        (peer, address): (String, IpAddr),
+        target: IpAddr,
+        port: Port,
+        verdict: &mut ConnectionVerdict,
+    ) -> Result<(), RequestError> {
+        let request = CheckConnection::new(address.to_string(), target.to_string(), port.into());
         let question = Request::Probe(
-            host.name.clone(),
+            peer.clone(),
             Probe {
                 address,
                 test: Test::Check(request),
             },
         );
         let mut answer = self
-            .ask(
-                host.name.parse().map_err(RequestError::internal)?,
-                &question,
-                TIMEOUT,
-            )
+            .ask(peer.parse().map_err(RequestError::bad)?, &question, TIMEOUT)
             .await
             .unwrap_or_default();
         defuse(&mut answer);

@@ -107,7 +107,7 @@ impl Trace<'_> {
             .addresses
             .iter()
             .find(|one| one.is_ipv4() == source.is_ipv4())?;
-        let verdict = self.check(source, *server, DNS).await.ok()?;
+        let verdict = self.check(super::question(source, *server, DNS)).await.ok()?;
         let side = verdict.sides.iter().find(|side| side.denied)?;
         Some((Cause::of_denial(side), side.summary()))
     }
