@@ -68,6 +68,8 @@ pub struct DockerContainer {
     pub(crate) has_wait_mount: bool,
     /// Endpoints on Docker networks.
     pub(crate) endpoints: Vec<NetworkEndpoint>,
+    /// File on which Docker has mounted the network namespace.
+    pub(crate) netns_path: String,
     /// Ports that are published while the container runs.
     pub(crate) published: Vec<PublishedPort>,
 }
@@ -244,6 +246,7 @@ struct RestartPolicy {
 struct NetworkSettings {
     networks: Option<BTreeMap<String, Option<NetworkEndpoint>>>,
     ports: Option<PortMap>,
+    sandbox_key: String,
 }
 
 /// Bindings by `PORT/PROTOCOL`.
@@ -336,6 +339,7 @@ impl From<InspectResponse> for DockerContainer {
             labels: wire.config.labels.unwrap_or_default(),
             image_id: wire.image,
             published: ports.published(),
+            netns_path: wire.network_settings.sandbox_key,
             image: None,
             running: wire.state.running && !wire.state.restarting,
             is_unready: wire.state.paused || matches!(health.as_str(), "starting" | "unhealthy"),

@@ -9,22 +9,17 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use weave_endpoints::Endpoints;
 use weave_names::entry::Readiness;
 use weave_node::Input;
-use weave_types::file::read_json;
 
-use crate::DockerContainer;
 use crate::image::ImageConfig;
+use crate::{DockerContainer, internals};
 
 /// Prefix of the keys in the store, which the container's ID follows.
 const PREFIX: &str = "docker-container:";
-/// Files of the engine in the directory of a container.
-const CONFIG: &str = "config.v2.json";
-const HOST_CONFIG: &str = "hostconfig.json";
 /// Time beyond its own stop timeout after which a container has evidently ignored its stop signal, in seconds.
 const STOP_MARGIN: u64 = 120;
 /// Signals that stop a container besides its own stop signal. Docker's event for `docker stop --signal` is the same as
@@ -51,14 +46,9 @@ struct Entry {
 
 impl Entry {
     fn of(found: &DockerContainer, earlier: Option<&Self>) -> Self {
-        // The user may have mounted other files in place of these.
-        let files = found.hosts_file.iter().chain(&found.resolv_conf);
-        let mut directories = files.filter_map(|file| file.parent());
         let same_run = earlier.filter(|earlier| earlier.pid == found.pid && !earlier.has_survived());
         Self {
-            directory: directories
-                .find(|one| one.ends_with(&found.id))
-                .map(Path::to_owned),
+            directory: internals::directory(found),
             image: found.image.clone().map(ImageConfig::without_other_variables),
             is_sandbox: found.labels.contains_key(weave_policy::sandbox::LABEL),
             pid: found.pid,
@@ -78,17 +68,8 @@ impl Entry {
         self.signalled.is_some_and(|at| now().abs_diff(at) > limit)
     }
 
-    /// Reads the engine's files, which differ little from the answer of its API.
     fn read(self) -> Option<DockerContainer> {
-        let directory = self.directory?;
-        let mut config: Map<String, Value> = read_json(&directory.join(CONFIG))?;
-        let id = config.remove("ID")?;
-        config.insert("Id".to_owned(), id);
-        config.insert("HostConfig".to_owned(), read_json(&directory.join(HOST_CONFIG))?);
-        if let Some(Value::Object(mounts)) = config.remove("MountPoints") {
-            config.insert("Mounts".to_owned(), mounts.values().cloned().collect());
-        }
-        let mut found: DockerContainer = serde_json::from_value(config.into()).ok()?;
+        let mut found = internals::description(&self.directory?)?;
         found.image = self.image;
         Some(found)
     }
@@ -204,12 +185,12 @@ impl Known {
     pub(crate) async fn write_times(&self) -> BTreeMap<String, SystemTime> {
         let mut files = Vec::new();
         for (id, entry) in self.entries.lock().await.iter() {
-            files.extend(entry.directory.as_ref().map(|one| (id.clone(), one.join(CONFIG))));
+            files.extend(entry.directory.as_ref().map(|one| (id.clone(), one.clone())));
         }
         if files.is_empty() {
             return BTreeMap::new();
         }
-        let with_time = |(id, file): (String, PathBuf)| Some((id, file.metadata().ok()?.modified().ok()?));
+        let with_time = |(id, directory): (String, PathBuf)| Some((id, internals::write_time(&directory)?));
         let times = spawn_blocking(move || BTreeMap::from_iter(files.into_iter().filter_map(with_time)));
         times.await.unwrap_or_default()
     }
@@ -218,7 +199,7 @@ impl Known {
     pub(crate) async fn data_roots(&self) -> BTreeSet<PathBuf> {
         let entries = self.entries.lock().await;
         let directories = entries.values().filter_map(|entry| entry.directory.as_deref());
-        let roots = directories.filter_map(|directory| directory.parent()?.parent());
+        let roots = directories.filter_map(internals::data_root);
         roots.map(Path::to_owned).collect()
     }
 
@@ -226,12 +207,8 @@ impl Known {
     pub(crate) async fn read_starting(&self, directory: PathBuf) -> Option<DockerContainer> {
         let id = directory.file_name()?.to_str()?;
         let mut entry = self.entries.lock().await.get(id).cloned().unwrap_or_default();
-        let hosts_file = directory.join("hosts");
         entry.directory = Some(directory);
-        let mut found = spawn_blocking(move || entry.read()).await.ok()??;
-        // The engine saves this path only after the first start.
-        found.hosts_file.get_or_insert(hosts_file);
-        Some(found)
+        spawn_blocking(move || entry.read()).await.ok()?
     }
 
     /// Describes a container without the API, if it runs. After a power failure the file still says so, which is why the
@@ -256,7 +233,6 @@ mod tests {
         let directory = root.path().join("abc");
         let earlier = DockerContainer {
             id: "abc".to_owned(),
-            hosts_file: Some("/etc/hosts".into()),
             resolv_conf: Some(directory.join("resolv.conf")),
             image: serde_json::from_value(json!({"Labels": {"role": "admin"}})).unwrap(),
             ..DockerContainer::default()
@@ -270,8 +246,8 @@ mod tests {
             "NetworkSettings": {"Networks": {"back": {"EndpointID": "e"}}},
         });
         std::fs::create_dir(&directory).unwrap();
-        std::fs::write(directory.join(CONFIG), config.to_string()).unwrap();
-        std::fs::write(directory.join(HOST_CONFIG), r#"{"NetworkMode": "back"}"#).unwrap();
+        std::fs::write(directory.join("config.v2.json"), config.to_string()).unwrap();
+        std::fs::write(directory.join("hostconfig.json"), r#"{"NetworkMode": "back"}"#).unwrap();
         let found = Entry::of(&earlier, None).read().unwrap();
         assert!(found.running && found.is_unready && found.has_wait_mount);
         assert_eq!(found.stop_signal, libc::SIGQUIT);

@@ -9,6 +9,7 @@ mod events;
 pub mod http;
 mod image;
 mod inspect;
+mod internals;
 mod known;
 mod lookup;
 mod notices;

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify, Semaphore, watch};
@@ -26,7 +27,7 @@ use crate::plugin::network::{self, Keeper, Problem};
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
 use crate::service::Settings;
 use crate::tracker::{Tracker, Turn};
-use crate::{DockerError, availability};
+use crate::{DockerError, availability, internals};
 
 /// Maximum number of containers that are inspected at the same time.
 const MAX_CONCURRENT: usize = 16;
@@ -65,6 +66,8 @@ pub(crate) struct Watcher {
     known: Known,
     /// Whether the engine sends events.
     is_connected: watch::Sender<bool>,
+    /// Whether [`internals::verify`] has succeeded since the engine has connected.
+    is_verified: AtomicBool,
     permits: Semaphore,
     /// Containers to try again.
     failed: Mutex<BTreeSet<String>>,
@@ -112,6 +115,7 @@ impl Watcher {
             net_admins: Mutex::default(),
             network: network.map(Mutex::new),
             network_removed: Notify::new(),
+            is_verified: AtomicBool::new(false),
             permits: Semaphore::new(MAX_CONCURRENT),
             failed: Mutex::default(),
             cut_off: Mutex::default(),
@@ -266,6 +270,7 @@ impl Watcher {
             }
             ContainerEvent::Disconnected => {
                 self.is_connected.send_replace(false);
+                self.is_verified.store(false, Ordering::Relaxed);
                 availability::set_serving(false);
                 return self.finisher.on_engine_stopped().await;
             }
@@ -512,7 +517,20 @@ impl Watcher {
             }
             self.failed.lock().await.insert(id.clone());
         }
+        if may_finish && let Some(port) = ours.first() {
+            self.verify_engine(&found, port).await;
+        }
         result
+    }
+
+    async fn verify_engine(&self, found: &DockerContainer, port: &str) {
+        let verified = if self.is_verified.load(Ordering::Relaxed) {
+            Ok(())
+        } else {
+            internals::verify(&self.known, &self.docker, found).await
+        };
+        self.is_verified.fetch_or(verified.is_ok(), Ordering::Relaxed);
+        internals::EARLY_RULES.record(port, verified);
     }
 
     async fn serve_dns(&self, endpoint: &str, port: &str, found: &DockerContainer, opened: &Container) {

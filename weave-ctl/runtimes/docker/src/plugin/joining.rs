@@ -1,7 +1,7 @@
 //! Gives a container its network policy while Docker waits for the answer to `Join`, and so before its first packet.
 //!
 //! The request names only the container's network namespace, and the API doesn't describe a container that is starting. But the
-//! engine's [`database`] does. If anything is missing, the port stays closed until the watcher describes the running container.
+//! engine's [`internals`] do. If anything is missing, the port stays closed until the watcher describes the running container.
 //! One that has, or may have, the label `weave.egress` does not start then.
 
 use anyhow::Result;
@@ -10,11 +10,11 @@ use weave_endpoints::Endpoints;
 use weave_linux::plugin_pair;
 use weave_policy::sandbox::LABEL;
 
+use super::Refusal;
 use super::server::Request;
 use super::starting::{Start, Starts};
-use super::{Refusal, database};
 use crate::known::Known;
-use crate::{DockerContainer, availability, lookup};
+use crate::{DockerContainer, availability, internals, lookup};
 
 /// Whether any container that Docker may be starting is a sandbox.
 enum Sandboxes {
@@ -41,7 +41,7 @@ pub(super) async fn admit(
     let known = spawn_blocking(move || Known::restore(owned)).await;
     let known = known.map_err(|_| Refusal::NotRunning)?;
     let has_rules = endpoints.control().host.policy().may_have_rules();
-    let found = database::container(&known, docker, &request.sandbox_key).await;
+    let found = internals::container(&known, docker, &request.sandbox_key).await;
     let described = found.as_ref().ok().cloned();
     let applied = match found {
         Ok(container) => {

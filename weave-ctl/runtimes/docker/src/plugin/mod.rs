@@ -9,7 +9,6 @@
 pub(crate) mod backend;
 pub(crate) mod backlog;
 pub(crate) mod container_dns;
-mod database;
 pub(crate) mod driver;
 pub(crate) mod finishing;
 pub(crate) mod gateway_bridge;

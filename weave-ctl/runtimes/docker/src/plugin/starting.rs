@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use tokio::sync::RwLock;
 use tokio::time::{sleep, timeout};
 use weave_endpoints::Endpoints;
@@ -24,10 +24,9 @@ use weave_linux::netns::HOST_ROOT;
 use weave_linux::{NetError, Netns, namespaces, plugin_pair};
 use weave_policy::sandbox::LABEL;
 
-use super::database;
 use super::finishing::POLL_INTERVAL;
-use crate::DockerContainer;
 use crate::known::Known;
+use crate::{DockerContainer, internals};
 
 /// Time after which Docker is taken to have abandoned a start.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
@@ -114,12 +113,7 @@ impl Start {
             self.guard(BTreeSet::new()).await?;
             return Ok(None);
         }
-        let path = Path::new(&self.netns_path);
-        if let Some(directory) = path.parent() {
-            // Docker creates it only for its first container.
-            let _exists = fs::create_dir(directory);
-        }
-        let lease = FileLease::take(path).with_context(|| format!("cannot lease {}", self.netns_path))?;
+        let lease = internals::delay_start(&self.netns_path)?;
         if self.is_restricted().await? {
             plugin_pair::hide(self.endpoints.netlink(), &self.port).await?;
         }
@@ -172,7 +166,7 @@ impl Start {
 
     /// Filters the interfaces that are still on the host. Returns their indices, which they keep in a new namespace.
     async fn filter_pending(&self) -> Result<BTreeSet<u32>> {
-        let pending = database::other_interfaces(&self.known, &self.docker, &self.port).await?;
+        let pending = internals::other_interfaces(&self.known, &self.docker, &self.port).await?;
         let mut filtered = BTreeSet::new();
         for interface in &pending {
             if let Some(link) = self.endpoints.netlink().find_link(&interface.name).await?

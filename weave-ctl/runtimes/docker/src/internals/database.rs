@@ -45,7 +45,7 @@ struct SavedInterface {
 }
 
 /// Returns the interfaces that Docker has made for the container behind a port, besides that port's own.
-pub(super) async fn other_interfaces(
+pub(crate) async fn other_interfaces(
     known: &Known,
     docker: &str,
     port: &str,
@@ -59,7 +59,7 @@ pub(super) async fn other_interfaces(
 }
 
 /// Describes the container of a sandbox.
-pub(super) async fn container(known: &Known, docker: &str, sandbox: &str) -> Result<DockerContainer> {
+pub(crate) async fn container(known: &Known, docker: &str, sandbox: &str) -> Result<DockerContainer> {
     let sandbox = sandbox.to_owned();
     let directory =
         move |root: &Path, database: &[u8]| Some(root.join("containers").join(owner(database, &sandbox)?));

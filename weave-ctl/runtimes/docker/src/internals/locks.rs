@@ -1,0 +1,34 @@
+//! Finds the container that Docker is starting, while it has not even saved a network namespace for it: the engine locks that
+//! container, so it is the one that cannot be inspected.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt as _};
+use tokio::time::timeout;
+
+use crate::{DockerContainer, lookup};
+
+/// Time without an answer after which the remaining containers count as locked.
+const SILENCE: Duration = Duration::from_millis(100);
+/// Number of containers that are inspected at the same time.
+const MAX_CONCURRENT: usize = 16;
+
+/// Returns the only container that is being started, if it has one of these names.
+pub(crate) async fn locked_container(docker: &str, names: &BTreeSet<String>) -> Option<DockerContainer> {
+    let mut silent = lookup::list_stopped(docker).await.ok()?;
+    let ids = Vec::from_iter(silent.iter().map(|one| one.id.clone()));
+    let probe = |id: String| async move {
+        lookup::container_state(docker, &id).await;
+        id
+    };
+    let mut answers = stream::iter(ids).map(probe).buffer_unordered(MAX_CONCURRENT);
+    while silent.iter().any(|one| names.contains(&one.name)) {
+        match timeout(SILENCE, answers.next()).await {
+            Ok(answered) => silent.retain(|one| answered.as_ref().is_some_and(|id| *id != one.id)),
+            Err(_) if silent.len() == 1 => return lookup::with_image(docker, silent.pop()?).await.ok(),
+            Err(_) => break,
+        }
+    }
+    None
+}
