@@ -20,13 +20,6 @@ enum Layer {
     CommandLine,
 }
 
-/// Crates in `daemon/` that do the node's I/O. The data plane uses them, so its limits apply to them.
-const NODE_ADAPTERS: [&str; 4] = [
-    "weave-dns-server",
-    "weave-node-handle",
-    "weave-store",
-    "weave-transport",
-];
 /// Libraries that would let a state machine do I/O.
 const IO_LIBRARIES: [&str; 5] = ["tokio", "nix", "aya", "redb", "rtnetlink"];
 
@@ -60,7 +53,6 @@ impl Package {
             "model" => Layer::Model,
             "control" => Layer::Control,
             "dataplane" => Layer::Dataplane,
-            "daemon" if NODE_ADAPTERS.contains(&self.name.as_str()) => Layer::Dataplane,
             "observe" => Layer::Observe,
             "runtimes" => Layer::Runtimes,
             "compat" => Layer::Compat,
