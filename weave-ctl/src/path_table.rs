@@ -53,7 +53,7 @@ fn cells(host: &str, path: &PathRow) -> [String; 7] {
     };
     // The figures of any other path are missing or stale.
     let is_working = path.health == PathHealth::Working;
-    let round_trip = path.round_trip_micros.filter(|_| is_working);
+    let round_trip = if is_working { path.round_trip_micros } else { None };
     [
         host.to_owned(),
         format!("{mark} {}", path.transport.as_str()),

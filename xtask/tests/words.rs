@@ -95,6 +95,20 @@ fn retired_words_do_not_come_back() -> Result<()> {
     Ok(())
 }
 
+/// A filter that ignores its element hides a condition from the reader.
+#[test]
+fn conditions_are_not_written_as_filters() -> Result<()> {
+    for path in files(&xtask::shell::root().join("weave-ctl"))? {
+        let text = fs::read_to_string(&path)?;
+        ensure!(
+            !text.contains(".filter(|_|"),
+            "{}: replace .filter(|_| …) with `if`",
+            path.display()
+        );
+    }
+    Ok(())
+}
+
 #[test]
 fn retired_words_are_found_in_identifiers_and_across_lines() {
     for text in ["DistantPeers", "ESP_PATIENCE", "the direct\n/// way"] {

@@ -140,9 +140,8 @@ fn interpret(
                 server.end.folded()
             )),
             // The test reports that itself for a name with dots.
-            _ => why
-                .filter(|_| !text.contains('.'))
-                .map(|why| format!("{who} can't look up {text}{why}.")),
+            _ if text.contains('.') => None,
+            _ => why.map(|why| format!("{who} can't look up {text}{why}.")),
         };
         return (Meaning::literal(text), remark);
     };

@@ -71,7 +71,10 @@ fn c_library(arch: Arch) -> Result<Value> {
         format!("libc6-dev-{arch}-cross")
     };
     let packaged = output_of("dpkg-query", &["--show", "--showformat=${Version}", &package]);
-    let version = packaged.or_else(|| version_from("getconf", "GNU_LIBC_VERSION").filter(|_| is_native));
+    let version = match packaged {
+        None if is_native => version_from("getconf", "GNU_LIBC_VERSION"),
+        version => version,
+    };
     let version = version.with_context(|| format!("the version of glibc is unknown: install {package}"))?;
     Ok(library("generic", "glibc", &version, "LGPL-2.1-or-later"))
 }

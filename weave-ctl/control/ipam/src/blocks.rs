@@ -78,9 +78,10 @@ impl Allocator {
     /// Returns the size of the reserves with which the permanent members together have about a quarter of a subnet of `size`
     /// addresses. The admins have the rest, and may be down.
     fn fair_share(&self, size: u32) -> u32 {
-        let Some(members) = self.members().filter(|_| !self.is_ephemeral()) else {
+        let Some(members) = self.members() else { return 0 };
+        if self.is_ephemeral() {
             return 0;
-        };
+        }
         let permanent = members.all().filter(|host| host.lease.is_none()).count();
         let share = size / 4 / u32::try_from(permanent).unwrap_or(u32::MAX).max(1);
         share.checked_ilog2().map_or(0, |log| 1 << log)
@@ -109,8 +110,9 @@ impl Allocator {
         let is_new = self.pending.allocates_since.is_none();
         donors.sort_by_key(|donor| !(is_new && self.is_admin(*donor)));
         // Free counts are estimates, so after a tick all donors have their chance.
-        let lessor = self.lessor().filter(|_| is_new);
-        let lessor = lessor.filter(|lessor| self.donor(out, subnet, count) == Some(*lessor));
+        let lessor = self
+            .lessor()
+            .filter(|lessor| is_new && self.donor(out, subnet, count) == Some(*lessor));
         let donors = lessor.into_iter().chain(donors);
         let mut donors = donors.filter(|donor| !self.blocks.refused.contains(&(*donor, subnet)));
         if donors.any(|donor| self.request_block(out, donor, subnet, count)) {
@@ -289,8 +291,10 @@ impl Allocator {
             return source.map(|entry| entry.peer);
         }
         let is_returned = block.size() <= MAX_BLOCK && !self.is_admin(self.config.name);
-        self.lessor()
-            .or_else(|| self.reachable_admin(out).filter(|_| is_returned))
+        match self.lessor() {
+            None if is_returned => self.reachable_admin(out),
+            lessor => lessor,
+        }
     }
 
     /// Returns the other admin with the most free addresses that is reachable.

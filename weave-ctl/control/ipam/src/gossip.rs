@@ -363,7 +363,9 @@ impl Channel for Allocator {
         let had_ring = self.has_ring();
         if let Some(state) = self.decode_state(out, payload) {
             self.on_state(out, None, state);
-            if let Some(neighbour) = out.neighbour().filter(|_| !self.has_host_keys()) {
+            if let Some(neighbour) = out.neighbour()
+                && !self.has_host_keys()
+            {
                 self.gossip.initial_sync.mark_synchronised(neighbour.name);
             }
         }

@@ -31,7 +31,11 @@ impl Allocator {
     pub(super) fn lessor_of(&self, peer: PeerName) -> Option<PeerName> {
         let members = self.members()?;
         // A revoked host must not go on without a lease.
-        let own = members.credentials().own().filter(|_| peer == self.config.name);
+        let own = if peer == self.config.name {
+            members.credentials().own()
+        } else {
+            None
+        };
         Some(members.roster().lessor_of(own.or(members.get(peer))?)?.name)
     }
 

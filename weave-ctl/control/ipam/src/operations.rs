@@ -309,7 +309,9 @@ impl Allocator {
             self.record(id, allocate.kind, cidr);
             return Some(Reply::Allocated(cidr));
         }
-        if let Some(error) = self.limit_error(source).filter(|_| !self.ring.is_empty()) {
+        if let Some(error) = self.limit_error(source)
+            && !self.ring.is_empty()
+        {
             return Some(Reply::Failed(error));
         }
         self.request_space(out, source);
@@ -451,9 +453,8 @@ impl Allocator {
             }
             return Some(self.claim_local(claim));
         }
-        if let Some(error) = self
-            .limit_error(Cidr { addr, prefix_len: 32 })
-            .filter(|_| !claim.options.no_error_on_unknown)
+        if let Some(error) = self.limit_error(Cidr { addr, prefix_len: 32 })
+            && !claim.options.no_error_on_unknown
         {
             return Some(Err(error));
         }

@@ -73,11 +73,10 @@ impl Allocator {
     /// Returns the addresses that a host with a key keeps asking for, although their new owners have refused.
     pub(super) fn refused_orphans(&self) -> Vec<LostAddress> {
         let refused = |(id, cidr): (String, Cidr)| {
-            let request = self
-                .orphans
-                .requests
-                .get(&cidr.addr)
-                .filter(|_| self.has_host_keys())?;
+            let request = self.orphans.requests.get(&cidr.addr)?;
+            if !self.has_host_keys() {
+                return None;
+            }
             Some(LostAddress {
                 id,
                 cidr,

@@ -85,10 +85,10 @@ impl Allocator {
         let granted = Vec::from_iter(host.grants.addresses.iter().copied());
         let mut chosen = own.map(|entry| entry.network.subnet).chain(ipv4(&granted));
         // These are slots for its future networks.
-        let pool = self.networks.pool().filter(|_| range.size() >= 256);
+        let has_slots = |pool: Cidr| range.size() >= 256 && covers(pool.range(), range);
         covers(range, default.range())
             || chosen.any(|subnet| covers(subnet.range(), range))
-            || pool.is_some_and(|pool| covers(pool.range(), range))
+            || self.networks.pool().is_some_and(has_slots)
     }
 
     /// Returns whether this host would be left without a reserve, now that it has taken a block out of its space. That matters

@@ -104,8 +104,10 @@ impl Reconcile for Allocator {
     }
 
     fn record_version(&self, key: u64) -> Option<Version> {
-        let entry = self.ring.entry(Address::try_from(key).ok()?);
-        entry.filter(|_| !self.has_host_keys()).map(record_version)
+        if self.has_host_keys() {
+            return None;
+        }
+        self.ring.entry(Address::try_from(key).ok()?).map(record_version)
     }
 
     fn changed(&mut self) -> BTreeSet<u64> {

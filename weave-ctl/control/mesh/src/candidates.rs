@@ -189,16 +189,16 @@ impl Mesh {
     /// Returns the addresses at which other peers are connected to a peer.
     fn reported_addresses_of(&self, peer: PeerName, ports: &BTreeSet<u16>) -> BTreeSet<SocketAddr> {
         let reported = |other: &PeerSummary| self.reported_address(other.connection_with(peer)?, ports);
-        match self.peers.get(peer).filter(|_| self.peers.is_partial()) {
+        match self.peers.get(peer) {
             // Its own record tells where to look.
-            Some(record) => {
+            Some(record) if self.peers.is_partial() => {
                 let others = record
                     .connections
                     .iter()
                     .filter_map(|link| self.peers.get(link.name));
                 others.filter_map(reported).collect()
             }
-            None => self.peers.iter().filter_map(reported).collect(),
+            _ => self.peers.iter().filter_map(reported).collect(),
         }
     }
 

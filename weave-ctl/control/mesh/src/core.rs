@@ -338,8 +338,10 @@ impl Mesh {
             self.address_book.allow_dialling(peer.addr.ip().to_canonical());
         }
         let is_explicit = self.peers.is_partial() && peers.len() <= MIN_NEIGHBOURS;
-        for peer in peers.iter().filter(|_| is_explicit) {
-            self.neighbours.seek(now, canonical(self.targets.address(peer)));
+        if is_explicit {
+            for peer in &peers {
+                self.neighbours.seek(now, canonical(self.targets.address(peer)));
+            }
         }
         self.targets.connect(now, peers);
         self.timers.dial = Some(now);

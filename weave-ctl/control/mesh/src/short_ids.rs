@@ -86,8 +86,10 @@ impl ShortIds {
         // An owner that keeps the ID here may lose it on other hosts.
         let displaced =
             owner.filter(|owner| changed || self.common_rank(id, peer) < self.common_rank(id, *owner));
-        let slot = self.slots.get_mut(usize::from(id.get()));
-        let Some(slot) = slot.filter(|_| owner != Some(peer)) else {
+        if owner == Some(peer) {
+            return Effect::default();
+        }
+        let Some(slot) = self.slots.get_mut(usize::from(id.get())) else {
             return Effect::default();
         };
         if changed {

@@ -113,8 +113,10 @@ impl Sources<'_> {
 
     /// Returns the parts of a host's range without floating addresses, and without the networks outside its scope.
     fn usable(&self, host: &Host, mut range: Range, floating: &BTreeSet<Cidr>) -> Vec<Range> {
-        let floating = floating.iter().copied().filter(|_| host.role != Role::Admin);
-        let holes = BTreeSet::from_iter(self.foreign_subnets(host).chain(floating).map(Cidr::range));
+        let mut holes = BTreeSet::from_iter(self.foreign_subnets(host).map(Cidr::range));
+        if host.role != Role::Admin {
+            holes.extend(floating.iter().map(|subnet| subnet.range()));
+        }
         let mut parts = Vec::new();
         for hole in holes {
             if hole.overlaps(range) {

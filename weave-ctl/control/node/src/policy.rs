@@ -210,7 +210,12 @@ impl Policy {
             is_enabled: config.inherited.is_some(),
             ..Enforcement::default()
         };
-        let cluster = Cluster::restore(objects.values().filter(|_| config.is_kubernetes));
+        let objects = if config.is_kubernetes {
+            objects
+        } else {
+            BTreeMap::new()
+        };
+        let cluster = Cluster::restore(objects.values());
         Ok(Self {
             history: History::restore(saved)?,
             earlier: reuse::saved_holders(&cluster, &records),

@@ -88,7 +88,8 @@ impl Sources<'_> {
         let (trust, around) = gossip.trust_with_surroundings(self.time);
         let mut cluster = trust.report(&around, self.lease_left);
         let ours = trust.credentials().cloned();
-        if let Some(cluster) = cluster.as_mut().filter(|_| detail == Detail::All)
+        if let Some(cluster) = cluster.as_mut()
+            && detail == Detail::All
             && let Some(authority) = &self.authority
         {
             cluster.refused = refused::Refusals::of_this_host(&gossip.parts, authority);

@@ -43,7 +43,9 @@ pub struct Interface {
 pub async fn interfaces(host: &Netlink, guest: &Netlink) -> Result<Vec<Interface>, NetError> {
     let mut all = Vec::new();
     for link in guest.links().await? {
-        if let Some(peer) = link.peer.filter(|_| link.up && link.peer_nsid.is_some())
+        if let Some(peer) = link.peer
+            && link.up
+            && link.peer_nsid.is_some()
             && let Some(port) = host.link_by_index(peer).await?
             && port.name.starts_with(HOST_END)
             && port.peer == Some(link.index)

@@ -135,8 +135,7 @@ impl Esp {
 
     /// Provides the xfrm device, or returns the reason why there is none.
     async fn provide_device(&mut self, nl: &Netlink, overlays: &mut Overlays) -> Result<(), String> {
-        let is_bpf = overlays.is_bpf();
-        let Some(datapath) = overlays.programs_mut().filter(|_| is_bpf) else {
+        let (true, Some(datapath)) = (overlays.is_bpf(), overlays.programs_mut()) else {
             return Err("the fast path does not use BPF".to_owned());
         };
         if datapath.esp_device().is_some() {

@@ -12,7 +12,7 @@ use crate::overlays::Overlays;
 
 /// Addresses that this host may use.
 #[derive(Default)]
-pub(crate) struct Lease {
+pub(crate) struct LeaseGuard {
     /// `None` until the node has told them.
     allowed: Option<AddressUse>,
     /// Whether the lease was given up, so that no later one counts.
@@ -24,7 +24,7 @@ pub(crate) fn inherited(overlays: &mut Overlays) -> Option<Duration> {
     overlays.port_programs().ok()?.maps().lease_end().ok()?
 }
 
-impl Lease {
+impl LeaseGuard {
     /// Takes what the node allows. Returns whether that may open or close a port.
     pub(crate) fn set(&mut self, allowed: AddressUse) -> bool {
         use AddressUse::{Leased, Unlimited};

@@ -25,7 +25,7 @@ use weave_types::sources::Sources;
 use self::verdict::{Facts, Reason, Verdict};
 use crate::handle::Shared;
 use crate::isolation::Isolation;
-use crate::lease::Lease;
+use crate::lease::LeaseGuard;
 use crate::overlays::Overlays;
 use crate::{Config, PortHold, Repairs};
 
@@ -68,7 +68,7 @@ pub(crate) struct Ports {
     free: Option<FreeSources>,
     /// Networks of the ports.
     pub(crate) isolation: Isolation,
-    pub(crate) lease: Lease,
+    pub(crate) lease: LeaseGuard,
     /// Time at which a misconfigured or closed port needs another look.
     deadline: Option<Now>,
 }
@@ -249,7 +249,7 @@ impl Ports {
             on_deleted,
             free: None,
             isolation: Isolation::default(),
-            lease: Lease::default(),
+            lease: LeaseGuard::default(),
             deadline: None,
         }
     }

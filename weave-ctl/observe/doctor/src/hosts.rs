@@ -35,8 +35,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         Finding::problem(Code::NotAMember, why.clone()).why("no other host exchanges traffic with this one")
     });
     let warning = |what| Finding::warning(Code::HostKeys, what).run("weave hosts");
-    let lease = cluster.lease.as_ref().filter(|_| cluster.shut_out.is_none());
-    let lease = lease.and_then(|lease| overdue_lease(view, lease));
+    let lease = match &cluster.lease {
+        Some(lease) if cluster.shut_out.is_none() => overdue_lease(view, lease),
+        _ => None,
+    };
     shut_out
         .chain(lease)
         .chain(absent_lessors(cluster))

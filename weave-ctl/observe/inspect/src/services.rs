@@ -307,8 +307,9 @@ fn backends<'a>(directory: &'a Directory, aggregate: &FlowAggregate) -> Option<&
 
 /// Names an end that is no pod. A pod's own node is a node like any other, as the pod may run elsewhere tomorrow.
 fn node_or_address(directory: &Directory, end: End) -> End {
-    let Some(address) = end.address.filter(|_| end.kind != Kind::Container) else {
-        return end;
+    let address = match end.address {
+        Some(address) if end.kind != Kind::Container => address,
+        _ => return end,
     };
     let (end, address) = match directory.node(address) {
         Some((node, lasting)) => (End::named(Kind::Node, &node.name), lasting),

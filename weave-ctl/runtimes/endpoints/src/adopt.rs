@@ -166,7 +166,7 @@ impl State {
             record.runtime = Runtime::Cni;
             record.container.id = id.to_owned();
         }
-        // The version before has saved the options of `weave attach`.
+        // The saved record has the options of `weave attach`.
         let is_saved = |saved: &Record| saved.key() == record.owner && saved.runtime == Runtime::Docker;
         if let Some(saved) = self.select(is_saved).pop() {
             for address in &mut record.addresses {

@@ -559,7 +559,7 @@ impl Attaching {
                         &record.owner,
                         subnet,
                         Preference::of(preferred),
-                        record.runtime.lease(),
+                        record.runtime.lifetime(),
                     )
                     .await?;
                 locked(&self.unsaved).push(allocated.saved);
@@ -579,7 +579,7 @@ impl Attaching {
         }
         self.slot
             .state
-            .claim(&record.owner, address, record.runtime.lease())
+            .claim(&record.owner, address, record.runtime.lifetime())
             .await
     }
 

@@ -31,7 +31,7 @@ pub type Pending = BoxFuture<'static, Result<(), RequestError>>;
 
 /// How long an owner keeps an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lease {
+pub enum Lifetime {
     /// Until a request releases it.
     UntilReleased,
     /// It is also released when Docker reports the end of its owner.
@@ -61,9 +61,9 @@ impl ControlPlane {
     /// # Errors
     /// If the address belongs to another owner or host, the claim cannot be saved or is cancelled, or the daemon is
     /// stopping.
-    pub async fn claim(&self, owner: &str, cidr: Cidr, lease: Lease) -> Result<(), RequestError> {
+    pub async fn claim(&self, owner: &str, cidr: Cidr, lifetime: Lifetime) -> Result<(), RequestError> {
         let options = ClaimOptions {
-            is_container: lease == Lease::UntilContainerEnds,
+            is_container: lifetime == Lifetime::UntilContainerEnds,
             no_error_on_unknown: false,
         };
         self.node.claim(owner, cidr, options).await
@@ -79,13 +79,13 @@ impl ControlPlane {
         owner: &str,
         subnet: Cidr,
         preference: Preference,
-        lease: Lease,
+        lifetime: Lifetime,
     ) -> Result<Allocated, RequestError> {
         let node = self.node.clone();
         let allocation = Allocation {
             subnet: Some(subnet),
             preference,
-            is_container: lease == Lease::UntilContainerEnds,
+            is_container: lifetime == Lifetime::UntilContainerEnds,
             early: true,
         };
         let cidr = node.allocate(owner, allocation).await?;
@@ -245,7 +245,12 @@ impl ControlPlane {
 
 impl State {
     /// Claims an IPv4 address. An IPv6 address is only checked not to be one that another address implies.
-    pub(crate) async fn claim(&self, owner: &str, address: IpNetwork, lease: Lease) -> Result<(), Error> {
+    pub(crate) async fn claim(
+        &self,
+        owner: &str,
+        address: IpNetwork,
+        lifetime: Lifetime,
+    ) -> Result<(), Error> {
         if self.settings.default_subnet.is_none() {
             return Ok(());
         }
@@ -254,7 +259,7 @@ impl State {
             .map_or(Ok(()), |range| range.check_given(address))?;
         for cidr in ipv4(&[address]) {
             self.control
-                .claim(owner, cidr, lease)
+                .claim(owner, cidr, lifetime)
                 .await
                 .map_err(Error::Claim)?;
         }

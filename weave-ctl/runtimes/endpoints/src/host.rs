@@ -15,7 +15,7 @@ use weave_node_handle::{Allocation, IfRemoved};
 use weave_types::address::IpNetwork;
 use weave_types::usable;
 
-use crate::control::Lease;
+use crate::control::Lifetime;
 use crate::{Endpoints, Error, Wanted};
 
 /// Allocates addresses for this host, and adds them to the bridge: all of them, or none. A repetition gets the same ones.
@@ -135,7 +135,7 @@ impl Endpoints {
         wanted.check()?;
         let subnet = match wanted {
             Wanted::Exact(address) => {
-                self.0.claim(OWNER, *address, Lease::UntilReleased).await?;
+                self.0.claim(OWNER, *address, Lifetime::UntilReleased).await?;
                 return Ok(*address);
             }
             Wanted::Network(name) => Some(self.control().subnet_of(name).await?),

@@ -20,7 +20,7 @@ use weave_types::hostname::Hostname;
 use weave_types::network::NetworkName;
 use weave_types::sources::Sources;
 
-use crate::control::Lease;
+use crate::control::Lifetime;
 use crate::{Error, Files, Namespace};
 
 /// Shortest beginning of an ID that counts as a name of its container.
@@ -101,11 +101,11 @@ impl Runtime {
     }
 
     /// Returns how long the interface keeps its addresses.
-    pub(crate) fn lease(self) -> Lease {
+    pub(crate) fn lifetime(self) -> Lifetime {
         if self.follows_docker() {
-            Lease::UntilContainerEnds
+            Lifetime::UntilContainerEnds
         } else {
-            Lease::UntilReleased
+            Lifetime::UntilReleased
         }
     }
 

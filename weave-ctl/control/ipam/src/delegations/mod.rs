@@ -120,11 +120,10 @@ fn signer(members: &Members, by: PublicKey, digest: Digest) -> Option<Signer> {
     } else if roster.is_by_admin(by, digest) {
         Some(Signer::FormerAdmin)
     } else {
-        let host = roster
-            .hosts()
-            .get(&by)
-            .filter(|_| roster.is_by_member(by, digest))?;
-        Some(Signer::Member(host.name))
+        let host = roster.hosts().get(&by)?;
+        roster
+            .is_by_member(by, digest)
+            .then_some(Signer::Member(host.name))
     }
 }
 
@@ -456,7 +455,9 @@ impl RecordSet for Delegations {
         let neighbour = out.neighbour().map(|neighbour| neighbour.name);
         let new = self.merge(out, payload, neighbour);
         // A message with a large delegation may be only a part of what the neighbour has.
-        if let Some(neighbour) = neighbour.filter(|_| self.table.gaps(self.range).is_empty()) {
+        if let Some(neighbour) = neighbour
+            && self.table.gaps(self.range).is_empty()
+        {
             self.on_agreement(neighbour);
         }
         (new.clone(), new)

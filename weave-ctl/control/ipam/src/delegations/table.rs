@@ -128,8 +128,10 @@ impl Table {
             Vec::from_iter(by_members.flat_map(|one| one.assignments.iter().map(move |part| (one, part))));
         all.sort_by_key(|(one, part)| (part.version, one.arrival));
         let mut counts = BTreeMap::<PeerName, usize>::new();
-        for part in self.parts().filter(|_| !all.is_empty()) {
-            *counts.entry(part.assignment.owner).or_default() += 1;
+        if !all.is_empty() {
+            for part in self.parts() {
+                *counts.entry(part.assignment.owner).or_default() += 1;
+            }
         }
         for (delegation, next) in all {
             let count = counts.entry(next.owner).or_default();

@@ -158,10 +158,10 @@ impl Node {
     /// Removes the hosts whose leases from this admin have ended. The allocator then takes their addresses over.
     pub(super) fn expire_leases(&mut self, time: Time) {
         let trust = &mut self.gossip.parts.trust;
-        let Some(ours) = trust
-            .credentials()
-            .filter(|_| trust.shut_out().is_none() && !trust.is_on_hold)
-        else {
+        if trust.shut_out().is_some() || trust.is_on_hold {
+            return;
+        }
+        let Some(ours) = trust.credentials() else {
             return;
         };
         let lessees = ours.roster.lessees(ours.key.public());

@@ -46,8 +46,8 @@ impl<'a> Refusals<'a> {
             found,
         };
         refusals.check_ports(own);
-        for (origin, endpoint) in parts.policy.remote_endpoints().filter(|_| has_others) {
-            if let Some(host) = members.get(origin) {
+        for (origin, endpoint) in parts.policy.remote_endpoints() {
+            if has_others && let Some(host) = members.get(origin) {
                 refusals.check_container(host, Some(&endpoint.workload), &endpoint.addresses);
             }
         }

@@ -398,12 +398,11 @@ impl Trust {
         let answer = HostGrants {
             refused_networks: used.filter(|network| !changed.may_use_network(network)).collect(),
             nickname: host.nickname.clone(),
-            projects: new
-                .projects
-                .iter()
-                .filter(|_| host.role != Role::Admin)
-                .cloned()
-                .collect(),
+            projects: if host.role == Role::Admin {
+                Vec::new()
+            } else {
+                new.projects.iter().cloned().collect()
+            },
             grants: grants::describe(&new),
             unreachable: unreachable(around, roster),
         };

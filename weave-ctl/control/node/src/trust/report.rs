@@ -56,16 +56,14 @@ impl Trust {
                 Role::Void => hosts::Role::Void,
             };
             let nickname = host.nickname.clone();
-            let lease = host.lease.filter(|_| host.is_member());
+            let lease = if host.is_member() { host.lease } else { None };
             Host {
                 lessor: lease.map(|lease| lease.lessor.to_string()),
-                projects: host
-                    .grants
-                    .projects
-                    .iter()
-                    .filter(|_| host.has_scope())
-                    .cloned()
-                    .collect(),
+                projects: if host.has_scope() {
+                    host.grants.projects.iter().cloned().collect()
+                } else {
+                    Vec::new()
+                },
                 grants: grants::describe(&host.grants),
                 ..row(nickname, host.name, key.to_string(), role)
             }

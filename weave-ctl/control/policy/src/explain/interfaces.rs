@@ -29,7 +29,7 @@ pub(super) fn shared_bridge(world: &World, ends: [IpAddr; 2]) -> Option<&str> {
             .as_deref()
     };
     let [first, second] = ends.map(bridge_of);
-    first.filter(|_| first == second)
+    if first == second { first } else { None }
 }
 
 fn is_allowed(world: &World, ends: [IpAddr; 2], port: Port) -> bool {

@@ -87,7 +87,11 @@ impl State {
             local: ip(info.family, local),
             remote: SocketAddr::new(ip(info.family, remote), selected.port()),
             slot: slot_of(info.selector.sport),
-            short_id: short_id.filter(|_| info.mode == XFRM_MODE_BEET),
+            short_id: if info.mode == XFRM_MODE_BEET {
+                short_id
+            } else {
+                None
+            },
             ports: ports.map(|ports| direction.orient(ports)),
             spi: info.id.spi,
         }

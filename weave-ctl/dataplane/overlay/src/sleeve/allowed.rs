@@ -62,7 +62,10 @@ pub(crate) fn direct_copies(
     frame: &[u8],
 ) -> Option<(BTreeSet<PeerName>, Delivery)> {
     let tables = &snapshot.tables;
-    let allowed = snapshot.allowed.as_deref().filter(|_| tables.shares_tree)?;
+    if !tables.shares_tree {
+        return None;
+    }
+    let allowed = snapshot.allowed.as_deref()?;
     let packet = parse(frame);
     let open = tables.unicast.keys().copied();
     let (mut peers, delivery) = match packet.audience()? {

@@ -168,7 +168,11 @@ impl FrameSender {
         }
         let group = multicast::group(frames.head()).map(ip_addr);
         // A neighbour that passes floods on needs all of them.
-        let scopes = snapshot.allowed.as_ref().filter(|_| !snapshot.tables.shares_tree);
+        let scopes = if snapshot.tables.shares_tree {
+            None
+        } else {
+            snapshot.allowed.as_ref()
+        };
         let scopes = scopes.map(|allowed| (allowed, ip_addr(allowed::parse(frames.head()).source())));
         for (neighbour, next_hop) in &tree.hops {
             // If there is a fast path, it has already sent the copies for its own next hops.

@@ -428,7 +428,11 @@ impl Incoming {
         }
         // If the frame gets a VLAN tag, the fast path learns the source address instead. BPF also checks the frame.
         let is_left_to_bpf = tag.is_some() && context.source == FrameSource::Bpf;
-        let allowed = snapshot.allowed.as_deref().filter(|_| !is_left_to_bpf);
+        let allowed = if is_left_to_bpf {
+            None
+        } else {
+            snapshot.allowed.as_deref()
+        };
         let checked = allowed.map(|allowed| (allowed, allowed::parse(frame)));
         let authority = checked
             .as_ref()
@@ -491,7 +495,10 @@ impl Incoming {
     /// Returns the MAC address of the container that has a packet's destination address, if the packet is for a MAC address that
     /// is not on this host. The sender's neighbour cache may be stale or poisoned.
     fn local_holder(&mut self, snapshot: &Snapshot, packet: &Packet, dst_mac: Mac) -> Option<Mac> {
-        let ip = packet.addressee().filter(|_| !self.is_local(dst_mac))?;
+        let ip = packet.addressee()?;
+        if self.is_local(dst_mac) {
+            return None;
+        }
         let holder = snapshot.containers.get(&ip_addr(ip));
         holder.copied().filter(|holder| *holder != dst_mac)
     }

@@ -249,7 +249,7 @@ mod tests {
             local: Ipv4Addr::LOCALHOST.into(),
             remote: REMOTE,
             slot,
-            short_id: Some(short_id).filter(|_| slot != 0),
+            short_id: (slot != 0).then_some(short_id),
             ports: None,
             spi: 256,
         };

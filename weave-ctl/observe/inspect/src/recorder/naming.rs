@@ -61,7 +61,7 @@ impl Naming<'_> {
         aggregate.bytes /= shares;
         let [world, _] = self.worlds;
         let by_name = |resolution: &Resolution| {
-            let own = self.own_address(counted).filter(|_| aggregate.rule.is_some());
+            let own = aggregate.rule.as_ref().and(self.own_address(counted));
             let hint = own.and_then(|own| world.private_address_hint(own, resolution, counted.port()));
             FlowAggregate {
                 to: End {
@@ -160,8 +160,10 @@ impl Naming<'_> {
     /// The port counts before kube-proxy translates. Denied packets are counted afterwards.
     fn service(&self, counted: &Counted) -> Option<&Frontend> {
         let [world, _] = self.worlds;
-        let service = world.services.get(&(counted.remote(), counted.port()));
-        service.filter(|_| counted.is_at_client() && !counted.is_denied())
+        if !counted.is_at_client() || counted.is_denied() {
+            return None;
+        }
+        world.services.get(&(counted.remote(), counted.port()))
     }
 
     fn own_address(&self, counted: &Counted) -> Option<IpAddr> {
@@ -194,9 +196,10 @@ impl Naming<'_> {
             world.ports.get(&primary)?.addresses.first().copied()
         });
         // Another container counts the same traffic by the address that it sees.
-        let address = primary
-            .filter(|_| other != Kind::Container)
-            .or(self.own_address(counted));
+        let address = match primary {
+            Some(_) if other != Kind::Container => primary,
+            _ => self.own_address(counted),
+        };
         let workload = self
             .worlds
             .iter()
@@ -207,7 +210,7 @@ impl Naming<'_> {
             (None, None) => End::named(Kind::Container, &"(ended)"),
         };
         End {
-            address: address.filter(|_| end.selector.is_empty()),
+            address: if end.selector.is_empty() { address } else { None },
             ..end
         }
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use weave_api_types::v1::addresses::AddressUse;
-use weave_endpoints::control::{Lease, Preference};
+use weave_endpoints::control::{Lifetime, Preference};
 use weave_endpoints::host::AddHostAddresses;
 use weave_endpoints::{
     Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, check_network, qualify,
@@ -312,12 +312,12 @@ impl Cni {
         let take = async {
             if chosen.is_empty() {
                 let allocated = control
-                    .allocate(&owner, subnet, Preference::default(), Lease::UntilReleased)
+                    .allocate(&owner, subnet, Preference::default(), Lifetime::UntilReleased)
                     .await?;
                 return allocated.saved.await.map(|()| vec![allocated.cidr.into()]);
             }
             for cidr in Vec::from_iter(ipv4(&chosen)) {
-                control.claim(&owner, cidr, Lease::UntilReleased).await?;
+                control.claim(&owner, cidr, Lifetime::UntilReleased).await?;
             }
             Ok(chosen)
         };

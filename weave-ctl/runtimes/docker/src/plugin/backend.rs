@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryFutureExt as _;
-use weave_endpoints::control::{ANONYMOUS, Lease, Preference};
+use weave_endpoints::control::{ANONYMOUS, Lifetime, Preference};
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted};
 use weave_linux::{Mac, plugin_pair};
 use weave_node::{Detail, RequestError};
@@ -182,7 +182,7 @@ impl Backend for Endpoints {
     }
 
     async fn claim(&self, cidr: Cidr) -> Result<(), Refusal> {
-        let claimed = self.control().claim(ANONYMOUS, cidr, Lease::UntilReleased);
+        let claimed = self.control().claim(ANONYMOUS, cidr, Lifetime::UntilReleased);
         Ok(self
             .within(ADDRESS_TIMEOUT, claimed.map_err(Error::Claim))
             .await?)
@@ -198,7 +198,7 @@ impl Backend for Endpoints {
         preference.excluded = excluded;
         let allocated = self
             .control()
-            .allocate(ANONYMOUS, range, preference, Lease::UntilReleased);
+            .allocate(ANONYMOUS, range, preference, Lifetime::UntilReleased);
         let saved = allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
         Ok(self.within(ADDRESS_TIMEOUT, saved).await?)
     }

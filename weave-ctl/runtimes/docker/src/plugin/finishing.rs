@@ -350,7 +350,10 @@ impl Steps<'_> {
     async fn set_own_address(&self, port: &gwbridge::Port) -> Result<Option<IpAddr>, NetError> {
         let exit = port.exit(&self.guest).await?;
         // A starting container joins its networks in random order.
-        let current = Translation::at(&exit).filter(|_| self.occasion != Occasion::Start);
+        let current = match self.occasion {
+            Occasion::Start => None,
+            Occasion::Connect | Occasion::Update => Translation::at(&exit),
+        };
         let networks = self.finisher.endpoints.control().node.networks();
         let Some(chosen) = primary::choose(&self.interfaces, current.as_ref(), self.container, &networks)
         else {
@@ -364,7 +367,11 @@ impl Steps<'_> {
             &self.gateways(),
         )
         .await;
-        let own = chosen.addresses.first().filter(|_| applied.is_ok());
+        let own = if applied.is_ok() {
+            chosen.addresses.first()
+        } else {
+            None
+        };
         OWN_ADDRESS.record_at(port.link().index, applied);
         Ok(own.map(|own| own.ip()))
     }
