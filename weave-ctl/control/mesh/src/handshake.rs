@@ -131,7 +131,7 @@ pub fn check_flag(flag: u8, password: bool) -> Result<(), FlagError> {
 }
 
 /// Feature that gives the version of weave's extensions to Weave Net's protocol (wire.md 2.5).
-pub const DIALECT: (&str, &str) = ("Dialect", "1");
+pub const DIALECT: (&str, &str) = ("Dialect", "2");
 
 /// Variant of the protocol that a peer speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -37,7 +37,7 @@ use weave_node::{PeerIdentity, Saved, Updates};
 pub const FILE_NAME: &str = "weave.redb";
 
 /// Version of all saved data and of backups; increased when older programs would misread them (docs/reference/versions.md).
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 const KEY_VERSION: &str = "version";
 /// Key of the allocator's ring without its entries. All keys of the allocator begin with [`IPAM_PREFIX`].
 const KEY_IPAM_HEAD: &str = "ipam:head";
