@@ -252,7 +252,7 @@ impl Upstream {
                     }
                     error_response = error_response.or(answer.ok());
                 }
-                () = tokio::time::sleep_until(next_at), if left > 0 => {
+                () = wait_until(next_at), if left > 0 => {
                     let Some(server) = order.next() else { break };
                     running.push(async move {
                         let answer = match transport {
@@ -273,6 +273,13 @@ impl Upstream {
             }
         }
         error_response
+    }
+}
+
+/// Waits for a time that may have come. Tokio's timers alone would wait for the next full millisecond.
+async fn wait_until(time: tokio::time::Instant) {
+    if tokio::time::Instant::now() < time {
+        tokio::time::sleep_until(time).await;
     }
 }
 
