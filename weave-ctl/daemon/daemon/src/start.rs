@@ -273,7 +273,7 @@ async fn run_once(
     // A full disk must not prevent the start, so failed writes are delayed instead of refused.
     store.set_strict(false);
     write_launch_file(&options.paths.run_dir, Launched::begin);
-    let nl = Netlink::current().await?;
+    let nl = Netlink::current().await?.with_link_table().await?;
     let bridge = nl.find_link(&options.config.weave_bridge).await?;
     let host_key = crate::host_key::at_start(&options, store, passwords.is_some())?;
     let mut tasks = JoinSet::new();

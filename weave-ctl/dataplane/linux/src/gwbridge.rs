@@ -61,8 +61,7 @@ impl Port {
     ///
     /// # Errors
     /// If the kernel refuses.
-    pub async fn find(container: &Netns) -> Result<Option<Self>, NetError> {
-        let host = Netlink::current().await?;
+    pub async fn find(host: &Netlink, container: &Netns) -> Result<Option<Self>, NetError> {
         let Some(bridge) = host.find_link(NAME).await? else {
             return Ok(None);
         };
@@ -80,7 +79,7 @@ impl Port {
             host.set_mac(&bridge, bridge_mac).await?;
         }
         Ok(Some(Self {
-            host,
+            host: host.clone(),
             link: link.clone(),
             bridge_mac,
         }))

@@ -30,6 +30,7 @@ pub mod identity;
 pub mod interconnect;
 pub mod ipv6;
 pub mod link;
+mod link_table;
 pub mod listeners;
 pub mod marks;
 pub mod migration;

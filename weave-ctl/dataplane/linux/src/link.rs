@@ -297,6 +297,21 @@ impl Netlink {
     /// # Errors
     /// If the kernel does not list the devices.
     pub async fn links(&self) -> Result<Vec<Link>, NetError> {
+        match &self.link_table {
+            Some(table) => table.lock().await.list(self).await,
+            None => self.dump_links().await,
+        }
+    }
+
+    /// Makes [`Self::links`] ask the kernel about the selected devices. It reports no change of [`Link::xdp`] or
+    /// [`Link::refuses_gso`].
+    pub async fn invalidate_links(&self, is_selected: impl Fn(&Link) -> bool) {
+        if let Some(table) = &self.link_table {
+            table.lock().await.invalidate(is_selected);
+        }
+    }
+
+    pub(crate) async fn dump_links(&self) -> Result<Vec<Link>, NetError> {
         let request = Message::GetLink(LinkMessage::default());
         Ok(links(self.dump("list network devices", request).await?).collect())
     }
@@ -319,10 +334,9 @@ impl Netlink {
     /// # Errors
     /// If the kernel does not list the devices.
     pub async fn ports(&self, bridge: u32) -> Result<Vec<Link>, NetError> {
-        let mut message = LinkMessage::default();
-        message.attributes.push(LinkAttribute::Controller(bridge));
-        let answers = self.dump("list bridge ports", Message::GetLink(message)).await?;
-        Ok(links(answers).filter(|l| l.master == Some(bridge)).collect())
+        let mut all = self.links().await?;
+        all.retain(|link| link.master == Some(bridge));
+        Ok(all)
     }
 
     /// Returns the IPv4 addresses of a device, oldest first.
@@ -478,7 +492,9 @@ impl Netlink {
     pub async fn refuse_gso(&self, link: &Link, refuses: bool) -> Result<(), NetError> {
         let limit = LinkAttribute::GsoMaxSegs(if refuses { 1 } else { u16::MAX.into() });
         let action = format!("set the size of GSO packets on {}", link.name);
-        self.set(&action, link.index, limit).await
+        self.set(&action, link.index, limit).await?;
+        self.invalidate_links(|other| other.index == link.index).await;
+        Ok(())
     }
 
     /// Sets the alias of a device, a free text.

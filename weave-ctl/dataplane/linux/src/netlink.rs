@@ -18,6 +18,7 @@ use rtnetlink::Handle;
 use tokio::runtime;
 use tokio::sync::Mutex;
 
+use super::link_table::LinkTable;
 use super::{NetError, Netns, raw_netlink};
 use crate::link::ignore_errno;
 
@@ -40,6 +41,8 @@ pub struct Netlink {
     ns: Netns,
     /// Serialises dumps: the kernel allows one at a time per socket and refuses others with `EBUSY`.
     dumping: Arc<Mutex<()>>,
+    /// See [`Self::with_link_table`].
+    pub(crate) link_table: Option<Arc<Mutex<LinkTable>>>,
 }
 
 impl Netlink {
@@ -157,7 +160,18 @@ impl Netlink {
             handle,
             ns: ns.clone(),
             dumping: Arc::default(),
+            link_table: None,
         })
+    }
+
+    /// Keeps a copy of the devices, from which this connection and its clones list them. For a process that does so often.
+    ///
+    /// # Errors
+    /// If the namespace cannot be entered, or the netlink socket cannot be opened.
+    pub async fn with_link_table(mut self) -> Result<Self, NetError> {
+        let table = self.ns.try_run("watch network devices", LinkTable::new).await?;
+        self.link_table = Some(Arc::new(Mutex::new(table)));
+        Ok(self)
     }
 
     /// Returns the namespace of the connection.

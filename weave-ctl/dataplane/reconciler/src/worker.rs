@@ -620,6 +620,10 @@ impl Worker {
         let overlays = &mut self.overlays;
         let bridge = self.devices.repair_bridge(host, now, repairs).await?;
         let chosen = self.devices.choose_pairs(host, overlays, &bridge).await;
+        // Only the ports of containers are many, and they have no XDP programs.
+        host.nl
+            .invalidate_links(|link| !link.is_pair() || link.master.is_none())
+            .await;
         let mut links = host.nl.links().await?;
         host.firewall.adapt(&links);
         if overlays.repair_vxlans(host, &bridge, &links, repairs).await {

@@ -508,7 +508,10 @@ impl Watcher {
                 result = result.and(described.map_err(UpdateError::from));
             }
         }
-        if may_finish && let Err(error) = gateway_bridge::confine(&self.docker, &found.id, &opened.ns).await {
+        if may_finish
+            && let Err(error) =
+                gateway_bridge::confine(self.endpoints.netlink(), &self.docker, &found.id, &opened.ns).await
+        {
             tracing::warn!(%error, "cannot confine a container on docker_gwbridge, trying again later");
             // Neither a silent engine nor the end of the container closes the port.
             if error.errno().is_some_and(|errno| errno != libc::ENODEV) {

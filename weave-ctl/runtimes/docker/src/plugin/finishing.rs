@@ -264,7 +264,7 @@ impl Finisher {
         let guest = Netlink::open(ns).await?;
         // The default route is Docker's last step.
         let port = if routes::has_default(&guest).await? {
-            gwbridge::Port::find(ns).await?
+            gwbridge::Port::find(self.endpoints.netlink(), ns).await?
         } else {
             None
         };

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use hyper::Method;
 use serde_json::{Value, json};
 use weave_linux::gwbridge::{self, NAME};
-use weave_linux::{NetError, Netns, parse_mac};
+use weave_linux::{NetError, Netlink, Netns, parse_mac};
 use weave_types::address::{Cidr, network};
 
 use crate::client::{self, DockerError};
@@ -23,8 +23,8 @@ async fn create(docker: &str, network: &Value) -> Result<(), DockerError> {
 
 /// Confines the container with the full ID `id` to the addresses that the engine at `docker` has recorded for it. They replace
 /// those that were read in the starting container.
-pub(crate) async fn confine(docker: &str, id: &str, ns: &Netns) -> Result<(), NetError> {
-    let Some(port) = gwbridge::Port::find(ns).await? else {
+pub(crate) async fn confine(host: &Netlink, docker: &str, id: &str, ns: &Netns) -> Result<(), NetError> {
+    let Some(port) = gwbridge::Port::find(host, ns).await? else {
         return Ok(());
     };
     let described = inspect(docker).await.map_err(|error| {
