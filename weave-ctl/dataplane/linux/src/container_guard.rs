@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 
 use crate::firewall::nft;
 use crate::nfnetlink::kernel::{self, EQUAL, META_FAMILY, NOT_EQUAL};
-use crate::nfnetlink::{self, compare, discard, load, message, meta, nested, number, text};
+use crate::nfnetlink::{self, compare, discard, load, message, meta, nested, nfta, number, text};
 use crate::omissions::Function;
 use crate::{NetError, Netlink, Netns, namespaces, own_address, plugin_pair, secondary};
 
@@ -95,8 +95,19 @@ impl Guard {
     fn creation(&self) -> Vec<Vec<u8>> {
         let mut all = vec![table(kernel::NEW_TABLE, libc::NLM_F_CREATE | libc::NLM_F_EXCL)];
         for chain in [PREROUTING, POSTROUTING] {
-            let hook = nested(4, &[number(1, chain.hook), number(2, 0)]);
-            let attributes = [text(1, TABLE), text(3, chain.name), hook, text(7, "filter")];
+            let hook = nested(
+                nfta::CHAIN_HOOK,
+                &[
+                    number(nfta::HOOK_NUMBER, chain.hook),
+                    number(nfta::HOOK_PRIORITY, 0),
+                ],
+            );
+            let attributes = [
+                text(nfta::TABLE, TABLE),
+                text(nfta::CHAIN_NAME, chain.name),
+                hook,
+                text(nfta::CHAIN_TYPE, "filter"),
+            ];
             all.push(command(kernel::NEW_CHAIN, libc::NLM_F_CREATE, &attributes));
             all.push(chain.drop_unknown(&self.interfaces, self.is_sandbox));
         }
@@ -145,7 +156,11 @@ impl Chain {
 
     fn drop_if(&self, mut expressions: Vec<Vec<u8>>) -> Vec<u8> {
         expressions.push(discard());
-        let attributes = [text(1, TABLE), text(2, self.name), nested(4, &expressions)];
+        let attributes = [
+            text(nfta::TABLE, TABLE),
+            text(nfta::RULE_CHAIN, self.name),
+            nested(nfta::RULE_EXPRESSIONS, &expressions),
+        ];
         command(kernel::NEW_RULE, libc::NLM_F_CREATE, &attributes)
     }
 }
@@ -206,5 +221,5 @@ fn command(kind: u16, flags: i32, attributes: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn table(kind: u16, flags: i32) -> Vec<u8> {
-    command(kind, flags, &[text(1, TABLE)])
+    command(kind, flags, &[text(nfta::TABLE, TABLE)])
 }

@@ -43,8 +43,11 @@ pub(crate) fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
 
 /// Encodes an expression that drops the packet: the verdict 0 in register 0.
 pub(crate) fn discard() -> Vec<u8> {
-    let verdict = nested(2, &[nested(2, &[number(1, 0)])]);
-    expression("immediate", &[number(1, 0), verdict])
+    let verdict = nested(
+        nfta::IMMEDIATE_DATA,
+        &[nested(nfta::DATA_VERDICT, &[number(nfta::VERDICT_CODE, 0)])],
+    );
+    expression("immediate", &[number(nfta::IMMEDIATE_DREG, 0), verdict])
 }
 
 /// Constants of `nfnetlink.h` and `nf_tables.h` of the kernel.
@@ -74,6 +77,48 @@ pub(crate) mod kernel {
     pub(crate) const IPV6: u8 = 10;
 }
 
+/// Types of attributes, `NFTA_*` in `nf_tables.h`. `SREG` is the register that an expression reads, and `DREG` the one that it writes.
+pub(crate) mod nfta {
+    /// Name of the table, in the messages of tables, chains and rules alike.
+    pub(crate) const TABLE: u16 = 1;
+    pub(crate) const TABLE_FLAGS: u16 = 2;
+    pub(crate) const CHAIN_NAME: u16 = 3;
+    pub(crate) const CHAIN_HOOK: u16 = 4;
+    pub(crate) const CHAIN_TYPE: u16 = 7;
+    pub(crate) const HOOK_NUMBER: u16 = 1;
+    pub(crate) const HOOK_PRIORITY: u16 = 2;
+    pub(crate) const RULE_CHAIN: u16 = 2;
+    pub(crate) const RULE_EXPRESSIONS: u16 = 4;
+    pub(crate) const LIST_ELEMENT: u16 = 1;
+    pub(crate) const EXPR_NAME: u16 = 1;
+    pub(crate) const EXPR_DATA: u16 = 2;
+    pub(crate) const DATA_VALUE: u16 = 1;
+    pub(crate) const DATA_VERDICT: u16 = 2;
+    pub(crate) const VERDICT_CODE: u16 = 1;
+    pub(crate) const IMMEDIATE_DREG: u16 = 1;
+    pub(crate) const IMMEDIATE_DATA: u16 = 2;
+    pub(crate) const PAYLOAD_DREG: u16 = 1;
+    pub(crate) const PAYLOAD_BASE: u16 = 2;
+    pub(crate) const PAYLOAD_OFFSET: u16 = 3;
+    pub(crate) const PAYLOAD_LEN: u16 = 4;
+    pub(crate) const PAYLOAD_SREG: u16 = 5;
+    pub(crate) const CMP_SREG: u16 = 1;
+    pub(crate) const CMP_OP: u16 = 2;
+    pub(crate) const CMP_DATA: u16 = 3;
+    pub(crate) const META_DREG: u16 = 1;
+    pub(crate) const META_KEY: u16 = 2;
+    pub(crate) const META_SREG: u16 = 3;
+    pub(crate) const NAT_TYPE: u16 = 1;
+    pub(crate) const NAT_FAMILY: u16 = 2;
+    pub(crate) const NAT_REG_ADDR: u16 = 3;
+    pub(crate) const NAT_REG_PORT: u16 = 5;
+    pub(crate) const BITWISE_SREG: u16 = 1;
+    pub(crate) const BITWISE_DREG: u16 = 2;
+    pub(crate) const BITWISE_LEN: u16 = 3;
+    pub(crate) const BITWISE_MASK: u16 = 4;
+    pub(crate) const BITWISE_XOR: u16 = 5;
+}
+
 /// Returns a batch whose messages take effect together, or not at all.
 pub(crate) fn transaction(messages: &[Vec<u8>]) -> Vec<u8> {
     let [begin, end] =
@@ -83,12 +128,20 @@ pub(crate) fn transaction(messages: &[Vec<u8>]) -> Vec<u8> {
 
 /// Encodes one expression of a rule.
 pub(crate) fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
-    nested(1, &[text(1, name), nested(2, attributes)])
+    nested(
+        nfta::LIST_ELEMENT,
+        &[text(nfta::EXPR_NAME, name), nested(nfta::EXPR_DATA, attributes)],
+    )
 }
 
 /// Encodes an expression that loads part of a packet header into register 1.
 pub(crate) fn load(header: u32, offset: u32, length: u32) -> Vec<u8> {
-    let attributes = numbers(&[(1, 1), (2, header), (3, offset), (4, length)]);
+    let attributes = numbers(&[
+        (nfta::PAYLOAD_DREG, 1),
+        (nfta::PAYLOAD_BASE, header),
+        (nfta::PAYLOAD_OFFSET, offset),
+        (nfta::PAYLOAD_LEN, length),
+    ]);
     expression("payload", &attributes)
 }
 
@@ -99,26 +152,32 @@ pub(crate) fn numbers(all: &[(u16, u32)]) -> Vec<Vec<u8>> {
 
 /// Encodes an expression that ends the rule unless the comparison with register 1 is true.
 pub(crate) fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
-    let data = nested(3, &[attribute(1, value)]);
-    expression("cmp", &[number(1, 1), number(2, operator), data])
+    let data = nested(nfta::CMP_DATA, &[attribute(nfta::DATA_VALUE, value)]);
+    expression(
+        "cmp",
+        &[number(nfta::CMP_SREG, 1), number(nfta::CMP_OP, operator), data],
+    )
 }
 
 /// Encodes an expression that loads a property of the packet into register 1.
 pub(crate) fn meta(key: u32) -> Vec<u8> {
-    expression("meta", &numbers(&[(1, 1), (2, key)]))
+    expression("meta", &numbers(&[(nfta::META_DREG, 1), (nfta::META_KEY, key)]))
 }
 
 /// Encodes the expressions that set a property of the packet.
 pub(crate) fn set_meta(key: u32, value: u32) -> Vec<u8> {
     [
         set(1, &value.to_ne_bytes()),
-        expression("meta", &numbers(&[(2, key), (3, 1)])),
+        expression("meta", &numbers(&[(nfta::META_KEY, key), (nfta::META_SREG, 1)])),
     ]
     .concat()
 }
 
 /// Encodes an expression that loads a constant into a register.
 pub(crate) fn set(register: u32, value: &[u8]) -> Vec<u8> {
-    let attributes = [number(1, register), nested(2, &[attribute(1, value)])];
+    let attributes = [
+        number(nfta::IMMEDIATE_DREG, register),
+        nested(nfta::IMMEDIATE_DATA, &[attribute(nfta::DATA_VALUE, value)]),
+    ];
     expression("immediate", &attributes)
 }

@@ -11,7 +11,7 @@ use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::nfnetlink::{
-    attribute, compare, discard, expression, kernel, load, message, nested, number, numbers, set, text,
+    attribute, compare, discard, expression, kernel, load, message, nested, nfta, number, numbers, set, text,
     transaction,
 };
 use crate::service::{Protocol, conntrack};
@@ -103,7 +103,11 @@ impl Redirect {
     }
 
     fn delete_table(&self, name: &str) {
-        let delete = command(kernel::DELETE_TABLE, libc::NLM_F_ACK as u16, &[text(1, name)]);
+        let delete = command(
+            kernel::DELETE_TABLE,
+            libc::NLM_F_ACK as u16,
+            &[text(nfta::TABLE, name)],
+        );
         // The table may not exist.
         let _ = raw_netlink::exchange(&self.0, &transaction(&[delete]), |_| {});
     }
@@ -118,7 +122,7 @@ impl Redirect {
         const NAME: (u32, usize) = (20, 16);
         let create = libc::NLM_F_CREATE as u16;
         let mut all = vec![
-            command(kernel::NEW_TABLE, create, &[text(1, GUARD)]),
+            command(kernel::NEW_TABLE, create, &[text(nfta::TABLE, GUARD)]),
             command(kernel::NEW_CHAIN, create, &chain(GUARD, "filter", RAW)),
         ];
         for (position, name) in names.iter().take(MAX_GUARDED).enumerate().rev() {
@@ -153,7 +157,7 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr, nxdomain: Nxdom
     use kernel::{DESTINATION_NAT, IPV4, NETWORK_HEADER, NOT_EQUAL, TABLE_OWNER};
     let create = (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
     // The first argument of each attribute is its type in `nf_tables.h`: `NFTA_TABLE_*`, `NFTA_HOOK_*` and so on.
-    let table = [text(1, TABLE), number(2, TABLE_OWNER)];
+    let table = [text(nfta::TABLE, TABLE), number(nfta::TABLE_FLAGS, TABLE_OWNER)];
     // Matches source address, destination address and destination port, given by offset and length in bytes. NAT then
     // takes the new address from register 1 and the new port from register 2.
     let expressions = [
@@ -163,7 +167,12 @@ fn batch(from: SocketAddrV4, to: SocketAddrV4, except: Ipv4Addr, nxdomain: Nxdom
         set(2, &to.port().to_be_bytes()),
         expression(
             "nat",
-            &numbers(&[(1, DESTINATION_NAT), (2, IPV4.into()), (3, 1), (5, 2)]),
+            &numbers(&[
+                (nfta::NAT_TYPE, DESTINATION_NAT),
+                (nfta::NAT_FAMILY, IPV4.into()),
+                (nfta::NAT_REG_ADDR, 1),
+                (nfta::NAT_REG_PORT, 2),
+            ]),
         ),
     ];
     let rule = rule(TABLE, &[&is_for(from)[..], &expressions].concat());
@@ -193,9 +202,13 @@ fn servfail_table(server: Ipv4Addr, except: Ipv4Addr, nxdomain: Nxdomain) -> Vec
         command(kernel::NEW_RULE, create, &rule(SERVFAIL, &expressions))
     };
     let mut all = vec![
-        command(kernel::NEW_TABLE, create, &[text(1, SERVFAIL)]),
+        command(kernel::NEW_TABLE, create, &[text(nfta::TABLE, SERVFAIL)]),
         command(kernel::NEW_CHAIN, create, &chain(SERVFAIL, "filter", RAW)),
-        command(kernel::DELETE_RULE, 0, &[text(1, SERVFAIL), text(2, CHAIN)]),
+        command(
+            kernel::DELETE_RULE,
+            0,
+            &[text(nfta::TABLE, SERVFAIL), text(nfta::RULE_CHAIN, CHAIN)],
+        ),
         rule_for(libc::IPPROTO_UDP, &replace_nxdomain(8, nxdomain)),
     ];
     // Docker sends each response over TCP with one write, behind two bytes of length. Linux 5.12 has no offsets from the
@@ -231,7 +244,12 @@ fn replace_nxdomain(start: u32, nxdomain: Nxdomain) -> Vec<Vec<u8>> {
         compare(EQUAL, &[NXDOMAIN]),
     ];
     // Stores register 1. The loopback interface neither computes nor checks the checksum.
-    let store = numbers(&[(5, 1), (2, TRANSPORT_HEADER), (3, rcode), (4, 1)]);
+    let store = numbers(&[
+        (nfta::PAYLOAD_SREG, 1),
+        (nfta::PAYLOAD_BASE, TRANSPORT_HEADER),
+        (nfta::PAYLOAD_OFFSET, rcode),
+        (nfta::PAYLOAD_LEN, 1),
+    ]);
     match nxdomain {
         Nxdomain::Rewrite => expressions.extend([set(1, &[SERVER_FAILURE]), expression("payload", &store)]),
         Nxdomain::Drop => expressions.push(discard()),
@@ -241,9 +259,16 @@ fn replace_nxdomain(start: u32, nxdomain: Nxdomain) -> Vec<Vec<u8>> {
 
 /// Encodes an expression that keeps only these bits of the byte in register 1.
 fn mask(bits: u8) -> Vec<u8> {
-    let mut attributes = numbers(&[(1, 1), (2, 1), (3, 1)]);
-    attributes.push(nested(4, &[attribute(1, &[bits])]));
-    attributes.push(nested(5, &[attribute(1, &[0])]));
+    let mut attributes = numbers(&[
+        (nfta::BITWISE_SREG, 1),
+        (nfta::BITWISE_DREG, 1),
+        (nfta::BITWISE_LEN, 1),
+    ]);
+    attributes.push(nested(
+        nfta::BITWISE_MASK,
+        &[attribute(nfta::DATA_VALUE, &[bits])],
+    ));
+    attributes.push(nested(nfta::BITWISE_XOR, &[attribute(nfta::DATA_VALUE, &[0])]));
     expression("bitwise", &attributes)
 }
 
@@ -255,15 +280,24 @@ fn command(kind: u16, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
 /// Returns the attributes of a table's chain for outgoing packets.
 fn chain(table: &str, kind: &str, priority: i32) -> [Vec<u8>; 4] {
     let hook = [
-        number(1, kernel::HOOK_OUTPUT),
-        number(2, priority.cast_unsigned()),
+        number(nfta::HOOK_NUMBER, kernel::HOOK_OUTPUT),
+        number(nfta::HOOK_PRIORITY, priority.cast_unsigned()),
     ];
-    [text(1, table), text(3, CHAIN), nested(4, &hook), text(7, kind)]
+    [
+        text(nfta::TABLE, table),
+        text(nfta::CHAIN_NAME, CHAIN),
+        nested(nfta::CHAIN_HOOK, &hook),
+        text(nfta::CHAIN_TYPE, kind),
+    ]
 }
 
 /// Returns the attributes of a rule in that chain.
 fn rule(table: &str, expressions: &[Vec<u8>]) -> [Vec<u8>; 3] {
-    [text(1, table), text(2, CHAIN), nested(4, expressions)]
+    [
+        text(nfta::TABLE, table),
+        text(nfta::RULE_CHAIN, CHAIN),
+        nested(nfta::RULE_EXPRESSIONS, expressions),
+    ]
 }
 
 /// Encodes the expressions that match a destination address and port.

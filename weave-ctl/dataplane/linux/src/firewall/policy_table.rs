@@ -3,7 +3,7 @@
 
 use super::managed::Tables;
 use super::nft;
-use crate::nfnetlink::{self, kernel};
+use crate::nfnetlink::{self, kernel, nfta};
 use crate::{NetError, Netns};
 
 const FAMILY: &str = "inet";
@@ -23,7 +23,10 @@ pub fn script(chains: &str) -> String {
 /// # Errors
 /// If the kernel refuses.
 pub async fn flush(ns: &Netns, chain: &str) -> Result<(), NetError> {
-    let attributes = [nfnetlink::text(1, TABLE), nfnetlink::text(2, chain)];
+    let attributes = [
+        nfnetlink::text(nfta::TABLE, TABLE),
+        nfnetlink::text(nfta::RULE_CHAIN, chain),
+    ];
     let request = nfnetlink::message(
         kernel::DELETE_RULE,
         libc::NLM_F_ACK as u16,

@@ -13,7 +13,7 @@ use super::Translation;
 use crate::firewall::nft;
 use crate::nfnetlink::kernel::{self, EQUAL, NETWORK_HEADER, NOT_EQUAL};
 use crate::nfnetlink::{
-    self, compare, discard, expression, load, message, meta, nested, number, numbers, set, text,
+    self, compare, discard, expression, load, message, meta, nested, nfta, number, numbers, set, text,
 };
 use crate::{NetError, Netns};
 
@@ -77,7 +77,7 @@ pub(super) async fn write(
     host: IpAddr,
     translation: &Translation,
 ) -> Result<(), NetError> {
-    let table = [text(1, TABLE)];
+    let table = [text(nfta::TABLE, TABLE)];
     let mut all = vec![
         command(kernel::NEW_TABLE, libc::NLM_F_CREATE, &table),
         command(kernel::DELETE_RULE, 0, &table),
@@ -136,17 +136,29 @@ fn has(offset: u32, address: IpAddr) -> Vec<u8> {
 }
 
 fn nat(kind: u32, address: IpAddr) -> Vec<u8> {
-    let attributes = numbers(&[(1, kind), (2, family(address).into()), (3, 1)]);
+    let attributes = numbers(&[
+        (nfta::NAT_TYPE, kind),
+        (nfta::NAT_FAMILY, family(address).into()),
+        (nfta::NAT_REG_ADDR, 1),
+    ]);
     [set(1, &octets(address)), expression("nat", &attributes)].concat()
 }
 
 impl Chain {
     fn creation(&self) -> Vec<u8> {
         let hook = nested(
-            4,
-            &[number(1, self.hook), number(2, self.priority.cast_unsigned())],
+            nfta::CHAIN_HOOK,
+            &[
+                number(nfta::HOOK_NUMBER, self.hook),
+                number(nfta::HOOK_PRIORITY, self.priority.cast_unsigned()),
+            ],
         );
-        let attributes = [text(1, TABLE), text(3, self.name), hook, text(7, self.kind)];
+        let attributes = [
+            text(nfta::TABLE, TABLE),
+            text(nfta::CHAIN_NAME, self.name),
+            hook,
+            text(nfta::CHAIN_TYPE, self.kind),
+        ];
         command(kernel::NEW_CHAIN, libc::NLM_F_CREATE, &attributes)
     }
 
@@ -158,7 +170,11 @@ impl Chain {
             compare(EQUAL, &[family]),
             rest.concat(),
         ];
-        let attributes = [text(1, TABLE), text(2, self.name), nested(4, &expressions)];
+        let attributes = [
+            text(nfta::TABLE, TABLE),
+            text(nfta::RULE_CHAIN, self.name),
+            nested(nfta::RULE_EXPRESSIONS, &expressions),
+        ];
         command(kernel::NEW_RULE, libc::NLM_F_CREATE, &attributes)
     }
 }
