@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use weave_linux::firewall::iptables::Scope;
+use weave_linux::firewall::iptables::Backends;
 use weave_linux::firewall::subscription::Subscription;
 use weave_linux::link::Link;
 use weave_types::address::Cidr;
@@ -121,8 +121,8 @@ pub(crate) async fn repair(host: Arc<Shared>) {
         }
         let began = Instant::now();
         let mut repairs = Repairs::default();
-        let scope = if is_poll { Scope::Legacy } else { Scope::All };
-        traffic_rules.repair(scope, &mut repairs).await;
+        let backends = if is_poll { Backends::Legacy } else { Backends::All };
+        traffic_rules.repair(backends, &mut repairs).await;
         if !is_poll {
             host.firewall.changed.send_replace(());
             host.exposure.repair_rules(&mut repairs).await;

@@ -23,7 +23,7 @@ const WAIT_FOR_LOCK: [&str; 2] = ["-w", "5"];
 
 /// Firewall rules that a check covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum Backends {
     /// Only those of legacy iptables, for which the kernel sends no notifications.
     Legacy,
     /// Those of all back ends.
@@ -97,11 +97,16 @@ impl Chains {
     ///
     /// # Errors
     /// The first error. All other tables are processed nevertheless.
-    pub async fn reconcile(&mut self, ns: &Netns, traffic: &Traffic, scope: Scope) -> Result<bool, NetError> {
+    pub async fn reconcile(
+        &mut self,
+        ns: &Netns,
+        traffic: &Traffic,
+        backends: Backends,
+    ) -> Result<bool, NetError> {
         let mut repaired = false;
         let mut failed = None;
         for (table, installed) in TABLES.iter().zip(&mut self.0) {
-            if scope == Scope::Legacy && !table.legacy {
+            if backends == Backends::Legacy && !table.legacy {
                 continue;
             }
             match table.reconcile(ns, traffic, installed).await {
@@ -468,7 +473,7 @@ mod tests {
         let ns = new_netns();
         let mut chains = Chains::default();
         match chains
-            .reconcile(&ns, &traffic(&["10.32.0.0/12"]), Scope::All)
+            .reconcile(&ns, &traffic(&["10.32.0.0/12"]), Backends::All)
             .await
         {
             Err(NetError::NoProgram(_)) => return,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::Mutex;
 use weave_linux::firewall::dns_redirect::DnsRedirect;
-use weave_linux::firewall::iptables::{self, Chains, Scope};
+use weave_linux::firewall::iptables::{self, Backends, Chains};
 use weave_linux::firewall::{Traffic, blocking_chains, firewalld};
 use weave_linux::gateway::Subnet;
 use weave_linux::link::Link;
@@ -68,7 +68,7 @@ impl TrafficRules {
         let before = state.traffic.dns_bridges.clone();
         state.traffic.set_dns_bridges(links, &self.docker);
         if state.traffic.dns_bridges != before {
-            let result = state.update(&self.nl, Scope::All).await;
+            let result = state.update(&self.nl, Backends::All).await;
             state.log_failure(result.err());
         }
     }
@@ -81,7 +81,7 @@ impl TrafficRules {
         let mut state = self.state.lock().await;
         if state.traffic.subnets != subnets {
             state.traffic.subnets = subnets;
-            state.update(&self.nl, Scope::All).await?;
+            state.update(&self.nl, Backends::All).await?;
         }
         Ok(())
     }
@@ -91,15 +91,15 @@ impl TrafficRules {
         let mut state = self.state.lock().await;
         if state.traffic.services != services {
             state.traffic.services = services;
-            let result = state.update(&self.nl, Scope::All).await;
+            let result = state.update(&self.nl, Backends::All).await;
             state.log_failure(result.err());
         }
     }
 
     /// Reinstalls missing rules.
-    pub(crate) async fn repair(&self, scope: Scope, repairs: &mut Repairs) {
+    pub(crate) async fn repair(&self, backends: Backends, repairs: &mut Repairs) {
         let mut state = self.state.lock().await;
-        match state.update(&self.nl, scope).await {
+        match state.update(&self.nl, backends).await {
             Ok(false) => state.failure_logged = false,
             Ok(true) => repairs.add("rules", REPAIRED.to_owned(), Ok::<_, NetError>(())),
             Err(error) => state.log_failure(Some(error)),
@@ -122,9 +122,9 @@ const REPAIRED: &str = "the firewall rules that admit container traffic had been
 
 impl State {
     /// Installs missing rules. Returns whether another program had changed existing ones.
-    async fn update(&mut self, nl: &Netlink, scope: Scope) -> Result<bool, NetError> {
-        let chains = self.chains.reconcile(nl.ns(), &self.traffic, scope).await;
-        if scope == Scope::Legacy {
+    async fn update(&mut self, nl: &Netlink, backends: Backends) -> Result<bool, NetError> {
+        let chains = self.chains.reconcile(nl.ns(), &self.traffic, backends).await;
+        if backends == Backends::Legacy {
             return chains;
         }
         let dns = self.dns.reconcile(nl.ns(), &self.traffic).await;

@@ -27,7 +27,7 @@ pub struct Driver {
     /// Name of the driver's socket, without `.sock`.
     pub name: String,
     /// Scope of the driver's networks.
-    pub scope: Scope,
+    pub scope: DriverScope,
     /// True if the driver also allocates addresses.
     pub ipam: bool,
 }
@@ -38,9 +38,9 @@ impl Driver {
         Self {
             name: crate::options::driver_name(Some(path)),
             scope: if has_ipam {
-                Scope::Local
+                DriverScope::Local
             } else {
-                Scope::GlobalIfClusterStore
+                DriverScope::GlobalIfClusterStore
             },
             ipam: has_ipam,
         }
@@ -49,7 +49,7 @@ impl Driver {
 
 /// Scope of a driver's networks, as Docker defines it.
 #[derive(Clone, Copy, Debug)]
-pub enum Scope {
+pub enum DriverScope {
     /// Network exists on all hosts of a cluster store or swarm.
     Global,
     /// Network exists on one host.
@@ -58,7 +58,7 @@ pub enum Scope {
     GlobalIfClusterStore,
 }
 
-impl Scope {
+impl DriverScope {
     /// Returns Docker's name of the scope.
     #[must_use]
     pub(crate) fn as_str(self) -> &'static str {

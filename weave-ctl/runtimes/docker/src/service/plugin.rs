@@ -19,7 +19,7 @@ use weave_types::unix_socket::{self, Access};
 use super::{DOCKER_TIMEOUT, Settings, check_docker, inherited, stopped, until};
 use crate::options::{PluginOptions, driver_name};
 use crate::plugin::backlog::{Backlog, Restarter};
-use crate::plugin::driver::{Driver, Plugin, Scope};
+use crate::plugin::driver::{Driver, DriverScope, Plugin};
 use crate::plugin::finishing::Finisher;
 use crate::plugin::record::PluginRecord;
 use crate::plugin::starting::Starts;
@@ -89,7 +89,7 @@ pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
         let Some(path) = path.clone() else { continue };
         let mut driver = Driver::at(&path, has_ipam);
         if options.v2_multicast.is_some() {
-            driver.scope = Scope::Global;
+            driver.scope = DriverScope::Global;
         }
         let key = Key::Plugin {
             path: path.clone(),

@@ -15,7 +15,7 @@ use weave_types::network::{Network, NetworkSpec};
 
 use super::*;
 use crate::plugin::backlog::Backlog;
-use crate::plugin::driver::Scope;
+use crate::plugin::driver::DriverScope;
 use crate::plugin::options::{Kind, Known, Networks};
 
 /// Address backend that records all calls and gives out addresses of `10.32.0.0/12`.
@@ -92,7 +92,7 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
 fn mesh() -> Router {
     let driver = Driver {
         name: "weavemesh".to_owned(),
-        scope: Scope::Local,
+        scope: DriverScope::Local,
         ipam: true,
     };
     router(plugin(RecordingBackend::default()), driver)
@@ -197,7 +197,7 @@ async fn addresses_are_claimed_allocated_and_released() {
     let backend = RecordingBackend::default();
     let driver = Driver {
         name: "weavemesh".to_owned(),
-        scope: Scope::Local,
+        scope: DriverScope::Local,
         ipam: true,
     };
     let router = router(plugin(backend.clone()), driver);
@@ -276,7 +276,7 @@ async fn invalid_requests_are_refused() {
 async fn a_driver_without_ipam_has_no_ipam_calls() {
     let driver = Driver {
         name: "weave".to_owned(),
-        scope: Scope::Global,
+        scope: DriverScope::Global,
         ipam: false,
     };
     let router = router(plugin(RecordingBackend::default()), driver);
