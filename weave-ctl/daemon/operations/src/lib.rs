@@ -20,5 +20,5 @@ mod podman;
 pub mod ps;
 pub mod service;
 
-use weave_client::output::{note, out};
+use weave_client::output::note;
 use weave_client::{Env, Failure, Outcome, need_root};

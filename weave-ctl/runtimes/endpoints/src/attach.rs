@@ -21,7 +21,7 @@ use weave_node_handle::IfRemoved;
 use weave_policy::records::Endpoint;
 use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork, ipv4};
 use weave_types::name::local_unicast;
-use weave_types::network::{self, Holder, InvalidName, NetworkName, NetworkSpec};
+use weave_types::network::{self, InvalidName, NetworkName};
 use weave_types::sources::Sources;
 use weave_types::usable;
 

@@ -13,10 +13,9 @@ use weave_endpoints::{
     Container, Error, Namespace, Options, Record, Runtime, Slot, Wanted, check_network, qualify,
 };
 use weave_linux::bandwidth::{Limit, Limits};
-use weave_linux::expose::Masquerade;
 use weave_linux::gateway::Use;
 use weave_linux::omissions::Function;
-use weave_linux::{Netns, attach, expose, ipv6, mac_text, parse_mac};
+use weave_linux::{Netns, attach, ipv6, mac_text, parse_mac};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::check_name;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
