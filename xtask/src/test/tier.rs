@@ -53,7 +53,11 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("networks::oracle::a_new_cluster_behaves_as_one_engine", Tier::Third),
     // Traefik is a large download.
     ("documents::reverse_proxy::traefik_follows_replicas_on_other_hosts", Tier::Third),
+    // So are Ansible and cloud-init, and these guides take minutes. Other tests run the commands in them.
+    ("documents::guides::a_cluster_with_ansible", Tier::Third),
+    ("documents::guides::autoscaling_with_cloud_init", Tier::Third),
     // Fuzzing and soak tests.
+    ("chaos::clients_live_through_the_faults_of_a_packaged_daemon", Tier::Third),
     ("api::no_request_causes_a_server_error_or_a_response_outside_the_schema", Tier::Third),
     ("plugin::the_number_of_threads_does_not_grow_with_containers", Tier::Third),
     ("policy::sandbox::no_connection_is_denied_however_often_the_addresses_of_a_name_change", Tier::Third),
