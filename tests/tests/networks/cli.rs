@@ -7,6 +7,7 @@ use weave_tests::engine::Engine;
 use weave_tests::lab::{Container, Host, Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_types::address::{Cidr, Range};
+use weave_types::ipv6_range::{DEFAULT_PREFIX, Ipv6Range};
 
 /// Waits until a command prints all these texts, whatever its exit status. Columns are separated by one space.
 fn wait_text(host: &Host, line: &str, parts: &[&str]) -> Result<()> {
@@ -176,7 +177,7 @@ fn docker_gets_and_loses_a_network_with_it() {
 #[ignore = "needs root"]
 fn members_get_automatic_and_given_subnets_outside_a_full_range() {
     Plan::mesh(3).test("netext", |lab: &Lab| {
-        lab.launch_all(&[])?;
+        lab.launch_all(&["--ipv6"])?;
         let (admin, left, right) = (lab.host(1)?, lab.host(2)?, lab.host(3)?);
         let automatic = create(left, "shop")?;
         ensure!("10.48.0.0/13".parse::<Cidr>()?.includes(automatic), "{automatic}");
@@ -195,6 +196,16 @@ fn members_get_automatic_and_given_subnets_outside_a_full_range() {
             .weave(&["dns-add", &server.id(), "-h", "imap.weave.local"])?
             .ok()?;
         web.wait_ping(cart)?;
+        let range = Ipv6Range::new("10.32.0.0/12".parse()?, DEFAULT_PREFIX)?;
+        let cart6 = range
+            .implied(format!("{cart}/22").parse()?)
+            .context("no IPv6 address")?
+            .ip();
+        web.wait_ping(cart6)?;
+        // The prefix of the default network includes that address.
+        let neighbour = right.container("neighbour")?;
+        right.attach(&neighbour, &[])?;
+        neighbour.no_ping(cart6)?;
         web.wait_ping(db)?;
 
         // The admin uses neither network.

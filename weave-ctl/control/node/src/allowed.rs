@@ -57,7 +57,7 @@ impl Sources<'_> {
     fn both_families(&self, subnet: Cidr) -> impl Iterator<Item = IpNetwork> + use<> {
         let implied = self
             .ipv6
-            .filter(|range| subnet.prefix_len >= range.range().prefix_len);
+            .filter(|range| range.segments().any(|(segment, _)| segment.includes(subnet)));
         let first = implied.and_then(|range| range.implied(subnet));
         let implied = first.and_then(|first| IpNetwork::new(first.ip().into(), 96 + subnet.prefix_len).ok());
         std::iter::once(subnet.into()).chain(implied)

@@ -290,7 +290,7 @@ impl Policy {
     /// Follows a change of the named networks.
     pub(crate) fn set_networks(&mut self, networks: &Networks) {
         let unjoined = Vec::from_iter(networks.unjoined().cloned());
-        let unjoined = (!unjoined.is_empty()).then(|| Networks::new(None, None, unjoined));
+        let unjoined = (!unjoined.is_empty()).then(|| Networks::new(None, networks.ipv6(), unjoined));
         self.revision += u64::from(self.members.unjoined != unjoined);
         self.members.unjoined = unjoined;
     }

@@ -54,13 +54,15 @@ impl Block {
         self.len <= inner.len && inner.widen(self.len) == self && self.is_ipv4() == inner.is_ipv4()
     }
 
-    /// Returns the IPv6 addresses that the block's addresses in the allocation range imply.
-    pub(crate) fn implied(self, range: Ipv6Range) -> Option<Self> {
-        let all = Self::from(IpNetwork::from(range.range()));
-        let shared = if self.contains(all) { all } else { self };
-        all.contains(shared).then(|| Self {
-            start: range.prefix().ip().to_bits() + (shared.start - all.start),
-            len: shared.len,
+    /// Returns the IPv6 addresses that the block's addresses imply.
+    pub(crate) fn implied(self, range: Ipv6Range) -> impl Iterator<Item = Self> {
+        range.segments().filter_map(move |(segment, first)| {
+            let all = Self::from(IpNetwork::from(segment));
+            let shared = if self.contains(all) { all } else { self };
+            all.contains(shared).then(|| Self {
+                start: first.to_bits() + (shared.start - all.start),
+                len: shared.len,
+            })
         })
     }
 

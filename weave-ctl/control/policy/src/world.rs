@@ -217,7 +217,7 @@ impl World {
     /// Returns the other addresses for which a `Deny` of a block holds: the IPv6 addresses that it implies, and if it is the weave
     /// address of a local container, those of the container's secondary ports.
     fn implied_by(&self, block: Block) -> Vec<Block> {
-        let mut all = Vec::from_iter(self.ipv6.and_then(|range| block.implied(range)));
+        let mut all = Vec::from_iter(self.ipv6.into_iter().flat_map(|range| block.implied(range)));
         let address = Ipv6Addr::from(block.start).to_canonical();
         if block == address.into() && self.holders.contains_key(&address) {
             let others = self.addresses_beside(address).into_iter();

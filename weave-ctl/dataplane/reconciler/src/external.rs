@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use weave_linux::{NetError, Netlink, routes};
+use weave_linux::{NetError, Netlink, ipv6, routes};
 use weave_types::Now;
-use weave_types::address::{Cidr, IpNetwork};
+use weave_types::address::Cidr;
 use weave_types::network::{MAX_NETWORKS, Networks};
 
 /// Time for which packets of a network may still arrive after its end.
@@ -60,6 +60,9 @@ impl ExternalSubnets {
             .iter()
             .filter(|(_, end)| refused_at <= **end + IN_FLIGHT);
         let mut all = unjoined.chain(former.map(|(subnet, _)| *subnet));
-        all.any(|subnet| IpNetwork::from(subnet).contains(address))
+        all.any(|subnet| {
+            let both = ipv6::complete(self.table.ipv6(), &[subnet.into()]);
+            both.iter().any(|subnet| subnet.contains(address))
+        })
     }
 }

@@ -5,13 +5,17 @@
 //! range 10.32.0.0/12, prefix fd77:6561:7665::/64
 //! 10.32.0.5/12        implies fd77:6561:7665::5/64
 //! 10.32.1.5/24        implies fd77:6561:7665::105/120
+//! 10.48.0.5/22        implies fd77:6561:7665::10:5/118
 //! ```
+//!
+//! The last is in the pool that named networks have if the default network fills the range, as after a migration.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use crate::address::{Address, Cidr, IpNetwork, Ipv6Network, ipv4, network};
+use crate::network::pool;
 
 /// Default prefix: a unique local prefix (RFC 4193) whose global ID is "weave" in ASCII.
 pub const DEFAULT_PREFIX: &str = "fd77:6561:7665::/64";
@@ -86,19 +90,26 @@ impl Ipv6Range {
         self.prefix
     }
 
-    /// Returns the IPv6 address that an IPv4 address implies; `None` outside the range. A subnet of the range becomes a
+    /// Returns the IPv6 address that an IPv4 address implies; `None` outside the [`Self::segments`]. A subnet of the range becomes a
     /// subnet of the prefix, so that both families separate the same containers.
     #[must_use]
     pub fn implied(&self, cidr: Cidr) -> Option<Ipv6Network> {
-        if !self.covers(cidr.addr) {
-            return None;
-        }
-        let offset = cidr.addr - self.range.addr;
-        let address = u128::from(self.prefix.ip()) + u128::from(offset);
-        let length = if cidr.prefix_len > self.range.prefix_len {
+        let has_it = |segment: Cidr| {
+            Cidr {
+                addr: cidr.addr,
+                ..segment
+            }
+            .network()
+                == segment
+        };
+        let (segment, first) = self.segments().find(|(segment, _)| has_it(*segment))?;
+        let address = first.to_bits() + u128::from(cidr.addr - segment.addr);
+        let length = if segment == self.range && cidr.prefix_len <= segment.prefix_len {
+            self.prefix.prefix()
+        } else if cidr.prefix_len >= segment.prefix_len {
             ipv6_length(cidr.prefix_len)
         } else {
-            self.prefix.prefix()
+            return None;
         };
         Ipv6Network::new(address.into(), length).ok()
     }
@@ -106,9 +117,10 @@ impl Ipv6Range {
     /// Returns the IPv4 address that implies an IPv6 address.
     #[must_use]
     pub fn implied_by(&self, address: Ipv6Addr) -> Option<Address> {
-        let offset = u128::from(address).checked_sub(self.prefix.ip().into())?;
-        let addr = self.range.addr.checked_add(u32::try_from(offset).ok()?)?;
-        self.covers(addr).then_some(addr)
+        self.segments().find_map(|(segment, first)| {
+            let offset = u32::try_from(address.to_bits().checked_sub(first.to_bits())?).ok()?;
+            (u64::from(offset) < segment.size()).then(|| segment.addr + offset)
+        })
     }
 
     /// Checks an address that a user wants to give to a container or to the bridge.
@@ -141,9 +153,16 @@ impl Ipv6Range {
         all
     }
 
-    fn covers(&self, addr: Address) -> bool {
-        let all = Cidr { addr, ..self.range };
-        all.network() == self.range
+    /// Returns the IPv4 subnets whose addresses imply IPv6 addresses, each with the first of those: the allocation range, and the
+    /// external [`pool`] if the prefix has room for it.
+    pub fn segments(&self) -> impl Iterator<Item = (Cidr, Ipv6Addr)> + use<> {
+        let first = self.prefix.ip();
+        let external = pool(self.range, self.range, true).and_then(|pool| {
+            let offset = pool.size().max(self.range.size());
+            let start = Ipv6Addr::from(first.to_bits().checked_add(offset.into())?);
+            self.prefix.contains(start).then_some((pool, start))
+        });
+        std::iter::once((self.range, first)).chain(external)
     }
 }
 
@@ -193,7 +212,9 @@ mod tests {
             ("10.32.1.5/24", Some("fd77:6561:7665::105/120")),
             ("10.32.1.5/32", Some("fd77:6561:7665::105/128")),
             ("10.32.0.5/8", Some("fd77:6561:7665::5/64")),
+            ("10.48.0.5/22", Some("fd77:6561:7665::10:5/118")),
             ("10.48.0.1/12", None),
+            ("10.56.0.1/22", None),
             ("10.31.255.255/12", None),
         ] {
             let found = range().implied(cidr(given)).map(|address| address.to_string());
@@ -204,7 +225,7 @@ mod tests {
     #[test]
     fn only_the_prefix_itself_leads_back() {
         for outside in [
-            "fd77:6561:7665::10:0",
+            "fd77:6561:7665::18:0",
             "fd77:6561:7664::5",
             "::",
             "fd77:6561:7665:0:1::",
@@ -266,7 +287,7 @@ mod tests {
             prop_assert!(range.prefix().contains(implied.ip()));
             prop_assert_eq!(range.implied_by(implied.ip()), Some(addr));
             // Two addresses share a subnet in both families or in none.
-            if inner >= length && let Some(neighbour) = range.implied(Cidr { addr: other, prefix_len: inner }) {
+            if inner > length && let Some(neighbour) = range.implied(Cidr { addr: other, prefix_len: inner }) {
                 let same = Cidr { addr: other, prefix_len: inner }.network() == inside.network();
                 prop_assert_eq!(implied.contains(neighbour.ip()), same);
             }

@@ -137,7 +137,9 @@ impl Pool {
     fn to_allocator(self, ip: IpAddr) -> Option<Address> {
         match (self, ip) {
             (Self::V4(..) | Self::Placeholder(_), IpAddr::V4(ip)) => Some(ip.into()),
-            (Self::V6(range), IpAddr::V6(ip)) => range.implied_by(ip),
+            (Self::V6(range), IpAddr::V6(ip)) => range
+                .implied_by(ip)
+                .filter(|addr| range.range().range().contains(*addr)),
             _ => None,
         }
     }
