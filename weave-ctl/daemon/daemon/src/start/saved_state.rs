@@ -227,7 +227,12 @@ async fn import_legacy(
         // Any other new address of the bridge counts as exposed with masquerading.
         for address in expose::addresses(nl, &bridge).await? {
             let is_new = address.is_ipv4() && stored.exposed.iter().all(|known| known.cidr != address);
-            if is_new && weave_net_rules::lacks_masquerade(nl.ns(), address).await {
+            if is_new && weave_net_rules::restricts_exposure(nl.ns()).await {
+                tracing::warn!(%address, "the firewall has restricted an exposed address, so it stays closed to other machines until 'weave expose'");
+                stored
+                    .exposed
+                    .push(expose::Exposed::new(address, Use::Gateway, true));
+            } else if is_new && weave_net_rules::lacks_masquerade(nl.ns(), address).await {
                 stored
                     .exposed
                     .push(expose::Exposed::new(address, Use::Expose, false));

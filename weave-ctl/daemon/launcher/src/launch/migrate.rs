@@ -14,6 +14,7 @@ use weave_config::{Layer, Origin};
 use weave_daemon::options::LaunchOptions;
 use weave_docker::{Action, act_on_container, inspect_container};
 use weave_linux::Netlink;
+use weave_linux::firewall::weave_net_rules;
 use weave_linux::process::lock::Lock;
 use weave_operations::bridges;
 use weave_types::file::replace_private;
@@ -284,15 +285,7 @@ fn drop_defaults(flags: &mut Layer, env: &Env) -> Outcome {
 /// Finds obstacles on this host while Weave Net still runs.
 fn check_host(options: &LaunchOptions, old: &WeaveNet) -> Outcome {
     proxy::check_tls(&options.proxy, &options.docker_api)?;
-    let bridge = block_on(async {
-        Ok(Netlink::current()
-            .await?
-            .find_link(&options.config.weave_bridge)
-            .await?)
-    })?;
-    if bridge.is_some_and(|link| link.kind.as_deref() != Some("bridge")) {
-        bail!("--no-bridged-fastdp: there is no bridge that weave could adopt. {MANUAL}.");
-    }
+    block_on(check_bridge(&options.config.weave_bridge))?;
     let data_dir = &options.paths.data_dir;
     let was_interrupted = !old.is_running && data::has_data(data_dir);
     if data::is_superseded(data_dir).map_err(Failure::error)? && !was_interrupted {
@@ -304,6 +297,24 @@ fn check_host(options: &LaunchOptions, old: &WeaveNet) -> Outcome {
     if old.control_address().is_none() && options.dns.is_some() {
         note(
             "WARNING: Weave Net can't be asked for its DNS names, so repeat any 'weave dns-add' afterwards.",
+        );
+    }
+    Ok(())
+}
+
+async fn check_bridge(name: &str) -> Outcome {
+    let nl = Netlink::current().await?;
+    let Some(bridge) = nl.find_link(name).await? else {
+        return Ok(());
+    };
+    if bridge.kind.as_deref() != Some("bridge") {
+        bail!("--no-bridged-fastdp: there is no bridge that weave could adopt. {MANUAL}.");
+    }
+    let is_exposed = !nl.addresses(bridge.index).await?.is_empty();
+    if is_exposed && weave_net_rules::restricts_exposure(nl.ns()).await {
+        note(
+            "WARNING: iptables restricts this host's exposed addresses in a way that weave can't keep, so other machines won't \
+             reach containers through them. To let them, put your rules into DOCKER-USER, and run 'weave-ctl expose' afterwards.",
         );
     }
     Ok(())

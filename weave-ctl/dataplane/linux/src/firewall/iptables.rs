@@ -15,6 +15,8 @@ const INPUT: &str = "WEAVE-INPUT";
 const FORWARD: &str = "WEAVE-FORWARD";
 /// Chain that accepts traffic to exposed subnets, as in Weave Net 2.8.
 const EXPOSE: &str = "WEAVE-EXPOSE";
+/// Rule with which Weave Net begins to accept forwarded packets, unless it enforces Kubernetes' policies.
+const WEAVE_NET_RULE: &str = "-A FORWARD -i weave -o weave -j ACCEPT";
 const CHAINS: [&str; 3] = [INPUT, FORWARD, EXPOSE];
 /// Parts of the messages with which `ip6tables` says that the kernel lacks IPv6 or its table.
 const NO_TABLE: [&str; 2] = ["not supported", "does not exist"];
@@ -316,12 +318,15 @@ impl Rules {
         JUMPS.into_iter().filter_map(jump).collect()
     }
 
-    /// Returns the rule number for a jump from a built-in chain: first, but after the jumps of kube-proxy at the top,
-    /// which refuse connections to Services without pods.
+    /// Returns the rule number for a jump from a built-in chain. It takes the place of Weave Net's rules, so that those before
+    /// them still hold. Otherwise it is first, but after these jumps at the top: Docker's to the administrator's rules, and
+    /// those of kube-proxy, which refuse connections to Services without pods.
     fn position(&self, chain: &str) -> usize {
         let start = format!("-A {chain} ");
         let rules = self.0.lines().filter(|line| line.starts_with(&start));
-        1 + rules.take_while(|rule| rule.contains(" -j KUBE-")).count()
+        let inherited = rules.clone().position(|rule| rule == WEAVE_NET_RULE);
+        let goes_first = |rule: &&str| rule.contains(" -j KUBE-") || rule.ends_with(" -j DOCKER-USER");
+        1 + inherited.unwrap_or_else(|| rules.take_while(goes_first).count())
     }
 
     /// Returns the rules in the chains of weave.
@@ -423,7 +428,10 @@ mod tests {
                         .lines()
                         .find(|line| line.starts_with(&format!("-A {chain} ")))
                 };
-                assert_eq!(first("FORWARD"), Some("-A FORWARD -j WEAVE-FORWARD"), "{rules}");
+                assert!(
+                    rules.contains("-j DOCKER-USER\n-A FORWARD -j WEAVE-FORWARD\n"),
+                    "{rules}"
+                );
                 assert_eq!(first("INPUT"), Some("-A INPUT -j WEAVE-INPUT"), "{rules}");
                 assert_eq!(rules.matches("-j WEAVE-FORWARD").count(), 1, "{rules}");
                 let count = |part: &str| rules.lines().filter(|line| line.contains(part)).count();
@@ -504,5 +512,12 @@ mod tests {
             .await
             .is_err()
         );
+    }
+
+    #[test]
+    fn rules_that_preceded_those_of_weave_net_still_hold() {
+        let own = "-A FORWARD -i eth0 -j DROP";
+        assert_eq!(Rules(format!("{own}\n{WEAVE_NET_RULE}\n")).position("FORWARD"), 2);
+        assert_eq!(Rules(format!("{WEAVE_NET_RULE}\n{own}\n")).position("FORWARD"), 1);
     }
 }

@@ -55,6 +55,34 @@ pub async fn lacks_masquerade(ns: &Netns, address: IpNetwork) -> bool {
         && !saved.contains(&format!("-A WEAVE -s {subnet} ! -d {subnet} -j MASQUERADE"))
 }
 
+/// Returns whether the firewall keeps other machines from Weave Net's exposed subnets in a way that weave's rules would undo.
+pub async fn restricts_exposure(ns: &Netns) -> bool {
+    let mut saved = Vec::new();
+    for (save, _) in PROGRAMS {
+        saved.push(list(ns, save).await);
+    }
+    saved.iter().any(|rules| has_expose_chain(rules)) && saved.iter().any(|rules| has_restriction(rules))
+}
+
+fn has_expose_chain(saved: &str) -> bool {
+    saved.contains(":WEAVE-EXPOSE ")
+}
+
+/// Finds rules in the chain that weave replaces, or in a back end that Weave Net has left closed, and that weave would open.
+fn has_restriction(saved: &str) -> bool {
+    let mut lines = saved.lines();
+    if has_expose_chain(saved) {
+        return lines.any(|rule| rule.starts_with("-A WEAVE-EXPOSE ") && !rule.ends_with(" -j ACCEPT"));
+    }
+    let refuses = |rule: &str| rule.ends_with(" -j DROP") || rule.contains(" -j REJECT");
+    // Docker before 28 keeps the containers of some bridges apart there.
+    let is_of_docker = |rule: &str| rule.contains(" -o docker") || rule.contains(" -o br-");
+    lines.any(|rule| {
+        rule.starts_with(":FORWARD DROP")
+            || rule.starts_with("-A FORWARD ") && refuses(rule) && !is_of_docker(rule)
+    })
+}
+
 impl Installation<'_> {
     /// Removes the rules, each table in one transaction, and then the sets.
     ///
@@ -128,5 +156,24 @@ impl Installation<'_> {
             || (self.is_kubernetes && DENY_RULES.contains(&rule))
             || rule == format!("FORWARD -i {docker} -o weave -j DROP")
             || rule.contains("Block non-local access to Weave Net control port")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restrictions_that_weave_would_undo_are_found() {
+        let own = ":FORWARD DROP [0:0]\n:WEAVE-EXPOSE - [0:0]\n-A WEAVE-EXPOSE -d 10.32.0.0/12 -j ACCEPT\n";
+        assert!(!has_restriction(own));
+        assert!(has_restriction(&format!(
+            "{own}-A WEAVE-EXPOSE -i eth0 -j DROP\n"
+        )));
+        assert!(has_restriction(":FORWARD DROP [0:0]\n"));
+        assert!(has_restriction("-A FORWARD -i eth0 -j REJECT\n"));
+        assert!(!has_restriction(
+            "-A FORWARD -i docker_gwbridge -o docker_gwbridge -j DROP\n"
+        ));
     }
 }
