@@ -351,6 +351,9 @@ fn migrate_keeps_the_options_and_leaves_nothing_behind() {
         ensure!(host.daemon_pids().is_empty() && !host.data_dir().join("weavedata.db").exists());
 
         engine.sh(&migrate)?;
+        // As after an interruption before the last step.
+        weave_net::create_container(&engine, &[])?;
+        engine.sh(&migrate)?;
         let listeners = host.sh("ss -Hltn sport = 6783")?;
         ensure!(listeners.contains(&format!("{address}:6783")), "{listeners}");
         let gateway = host.sh("nft list table ip weave")?;

@@ -105,12 +105,15 @@ pub(crate) fn join(args: JoinArgs, env: &Env) -> Outcome {
 pub(crate) fn migrate(mut args: MigrateArgs, env: &Env) -> Outcome {
     // After a peer, the flag would otherwise count as another peer.
     args.dry_run |= args.changes.extract_if(.., |word| word == "--dry-run").count() > 0;
-    let migration = Migration::plan(&args.container, &args.changes, env)?;
-    out(&migration.describe());
-    if !args.dry_run {
+    if args.dry_run || !Migration::finish_interrupted(&args.container, env)? {
+        let migration = Migration::plan(&args.container, &args.changes, env)?;
+        out(&migration.describe());
+        if args.dry_run {
+            return Ok(());
+        }
         migration.run(env)?;
-        out("weave has replaced Weave Net on this host. Next: weave-ctl doctor\n");
     }
+    out("weave has replaced Weave Net on this host. Next: weave-ctl doctor\n");
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 //! on this host.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use weave_compat::data::Export;
 use weave_docker::{DockerError, copy_into, has_container};
@@ -17,6 +18,7 @@ use super::{Env, Failure, Outcome, note, stop};
 
 /// Container in which Weave Net's script keeps the state file; its volume has the same name.
 const DATA_CONTAINER: &str = "weavedb";
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Place at which Weave Net will read its state.
 pub(super) enum Destination {
@@ -33,6 +35,14 @@ impl Destination {
             && daemon_responds(&env.client().without_waiting()).await
         {
             bail!("Weave Net is already running; stop it first with its 'weave stop'");
+        }
+        // A daemon that doesn't answer must not keep a host from going back.
+        let report = weave_client::within(REPORT_TIMEOUT, env.client().without_waiting().report()).await;
+        if report.is_ok_and(|report| report.cluster.is_some_and(|cluster| cluster.locked)) {
+            bail!(
+                "this cluster accepts only hosts with keys, so Weave Net would be cut off. Nothing was changed. To take all hosts \
+                 back, run 'weave-ctl stop' on each first"
+            );
         }
         if let Some(prefix) = db_prefix {
             // With a prefix other than its own, Weave Net would read its old file, and crash.

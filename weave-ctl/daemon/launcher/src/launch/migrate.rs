@@ -165,19 +165,38 @@ impl Migration {
             }
             bail!("weave did not start, so Weave Net runs again.");
         }
-        // Docker would start the container at the next boot.
-        let removed = old.act(Action::Remove);
-        if let Err(why) = cni::upgrade(Path::new(CONF_DIR), Path::new(BIN_DIR)) {
-            note(&format!("WARNING: {why}. Run 'weave-ctl cni install'."));
-        }
-        removed.map_err(|failure| {
-            failure!(
-                "{}\nweave is running. Finish with 'docker rm {}'.",
-                failure.text,
-                old.container
-            )
-        })
+        clean_up(&old.docker, &old.container)
     }
+
+    /// Completes a migration that was interrupted after the daemon had started. Returns whether there was one.
+    ///
+    /// # Errors
+    /// If Docker doesn't remove the container.
+    pub fn finish_interrupted(name: &str, env: &Env) -> Result<bool, Failure> {
+        need_root()?;
+        if Lock::holder(&env.paths.run_dir).is_none() {
+            return Ok(false);
+        }
+        let docker = stop::plugin_record(env).docker;
+        let found = block_on(async { Ok(inspect_container::<Container>(&docker, name).await) })?;
+        if !found.is_ok_and(|old| !old.is_running() && old.settings().is_ok()) {
+            return Ok(false);
+        }
+        // Weave Net must remain if the daemon is about to fail.
+        block_on(within(TIMEOUT, env.client().report()))?;
+        clean_up(&docker, name).map(|()| true)
+    }
+}
+
+/// Replaces Weave Net's CNI plugin, and removes its container, which Docker would start at the next boot.
+fn clean_up(docker: &str, container: &str) -> Outcome {
+    if let Err(why) = cni::upgrade(Path::new(CONF_DIR), Path::new(BIN_DIR)) {
+        note(&format!("WARNING: {why}. Run 'weave-ctl cni install'."));
+    }
+    block_on(async {
+        let removed = act_on_container(docker, container, Action::Remove).await;
+        removed.map_err(|why| failure!("cannot remove the container {container}: {why}\nweave is running. Finish with 'docker rm {container}'."))
+    })
 }
 
 impl WeaveNet {
