@@ -20,7 +20,7 @@ use crate::signing::{self, Signature, Subject};
 /// Beginning of the last member of a signed line. The signature covers all bytes before it.
 const SIGNATURE: &str = ",\"signature\":\"";
 
-/// What a host says about itself on one channel. It is encoded as a JSON object.
+/// Content of a host's record on one channel. It is encoded as a JSON object.
 pub trait Content: Clone + PartialEq + Serialize + DeserializeOwned {
     /// Kind of the signed bytes.
     const SUBJECT: Subject;
@@ -128,7 +128,7 @@ impl<T: Content> Stored<T> {
 /// Records of all hosts on one channel.
 pub struct HostRecords<T> {
     name: PeerName,
-    /// What this host has to say, whether or not it is published.
+    /// Content of this host's record, whether or not it is published.
     own: T,
     /// Published records, by the peer name as a number.
     records: BTreeMap<u64, Stored<T>>,

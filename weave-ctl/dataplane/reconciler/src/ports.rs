@@ -37,7 +37,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_millis(200);
 /// Receives the name of each port that has been deleted.
 pub(crate) type OnDeleted = Box<dyn Fn(&str) + Send + Sync>;
 
-/// What the daemon remembers about one port.
+/// State of one port.
 struct Port {
     /// Setting of the bridge, which a port loses when it leaves.
     hairpin: bool,

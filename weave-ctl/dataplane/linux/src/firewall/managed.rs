@@ -51,7 +51,7 @@ impl Tables {
     }
 }
 
-/// What is known about the kernel's tables.
+/// Last known state of the kernel's tables.
 #[derive(Debug)]
 enum State {
     /// They may differ from the script.

@@ -28,7 +28,7 @@ pub(super) enum Verdict {
     Leave,
 }
 
-/// What the verdict depends on. `None` means that the node has yet to tell.
+/// Inputs of the verdict. `None` means that the node has yet to tell.
 #[derive(Clone, Copy)]
 pub(super) struct Facts {
     pub is_up: bool,
