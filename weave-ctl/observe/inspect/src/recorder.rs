@@ -210,10 +210,15 @@ impl<'a> Recorder<'a> {
         {
             self.daemon.host.policy().add_resolutions(&mut world).await;
         }
-        let earlier = match self.earlier.take() {
+        let mut earlier = match self.earlier.take() {
             Some((then, earlier)) if at < then + 2 * INTERVAL => earlier,
             _ => World::default(),
         };
+        // The others stay, as they may be the reason for a denial at a published port.
+        let contacted = BTreeSet::from_iter(all.iter().map(Counted::remote));
+        for snapshot in [&mut world, &mut earlier] {
+            snapshot.exclude_unjoined(|address| contacted.contains(&address));
+        }
         block_in_place(|| self.add_lookups(&mut all, &mut world, &earlier));
         self.lookups_read = latest_lookup;
         let naming = Naming {
@@ -307,7 +312,6 @@ fn with_ended(
     all: &[Counted],
     queries: &[Queries],
 ) -> World {
-    world.exclude_unjoined(|_| true);
     let mut ports = BTreeSet::from_iter(all.iter().map(|counted| counted.key.ifindex));
     let primaries = Vec::from_iter(
         ports
