@@ -238,7 +238,7 @@ fn an_entry_for_a_container_does_not_open_its_address_outside() {
         // The outside has this address too.
         let twin = format!("{PRIVATE}:80");
         engine
-            .weave(&["network", "create", "own", "--subnet=192.168.77.0/24"])?
+            .weave(&["network", "create", "own", "--subnet=192.168.76.0/23"])?
             .ok()?;
         let _db = site.run("db", &format!("--net=own --ip={PRIVATE}"))?;
         let sandbox = site.run("box", "--net=own --label=weave.egress=db:80,example.org:80")?;
