@@ -154,10 +154,10 @@ fn the_specification_names_every_command_and_option() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// The parser accepts every option in the table for `launch` in docs/commands.md, including refused ones.
+/// The parser accepts every option in the table for `launch` in docs/reference/compatibility.md, including refused ones.
 #[test]
 fn launch_accepts_all_documented_options() {
-    let text = include_str!("../../docs/commands.md");
+    let text = include_str!("../../docs/reference/compatibility.md");
     let (_, table) = text.split_once("## Options of launch").unwrap();
     let (table, _) = table.split_once("\n## ").unwrap();
     let command = Command::command();

@@ -1,4 +1,4 @@
-//! Records for interfaces that have none: those of Weave Net, of the version before, or of a daemon whose data are lost.
+//! Records for interfaces that have none: those of Weave Net, or of a daemon whose data are lost.
 //!
 //! The kernel tells the namespace behind a port, and the allocator the owner of its addresses.
 
