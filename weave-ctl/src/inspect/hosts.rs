@@ -1,7 +1,7 @@
 //! `weave hosts`: each host of the cluster, and how this one reaches it.
 
 use serde_json::json;
-use weave_api_types::hosts::{Cluster, Host, Lease};
+use weave_api_types::hosts::{Cluster, Host, LeaseStatus};
 use weave_client::output::progress;
 use weave_client::within;
 use weave_doctor::Severity;
@@ -67,7 +67,7 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
     args.format.print(&json!({"hosts": rows}), &table.concat());
     let cluster = report.cluster.unwrap_or_default();
     match &cluster.lease {
-        Some(Lease {
+        Some(LeaseStatus {
             lessor,
             seconds_left: 0,
             ..
@@ -76,7 +76,7 @@ pub(crate) async fn hosts(args: HostsArgs, env: &Env) -> Outcome {
                 "WARNING: this host has no lease from {lessor}, so its containers are disconnected."
             ));
         }
-        Some(Lease {
+        Some(LeaseStatus {
             lessor, seconds_left, ..
         }) => {
             let left = units::duration(*seconds_left);

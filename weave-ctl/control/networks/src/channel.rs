@@ -26,7 +26,7 @@ const LIMITS: Limits = Limits {
 const MAX_MESSAGES: usize = 4096;
 
 /// Record of one host. It is gossiped, and saved by every host.
-pub(crate) type Record = HostRecord<Usage>;
+pub(crate) type UsageRecord = HostRecord<Usage>;
 
 /// Networks that one host uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use weave_types::name::PeerName;
 use weave_types::network::{Network, NetworkName};
 
 use crate::NetworkError;
-use crate::channel::Record;
+use crate::channel::UsageRecord;
 use crate::pool::Pool;
 
 /// Scopes and quotas of the members.
@@ -94,7 +94,7 @@ impl Limits {
     }
 
     /// Returns the part of another host's record that counts.
-    pub(crate) fn credible(&self, record: &Record) -> Option<Record> {
+    pub(crate) fn credible(&self, record: &UsageRecord) -> Option<UsageRecord> {
         let host = self.members.get(record.peer)?;
         let mut record = record.clone();
         let mut fits = self.quota(host);

@@ -20,7 +20,7 @@ use weave_types::network::{
 };
 
 use crate::arbiter::Arbiter;
-use crate::channel::{Definition, Message, Record, Records, Usage};
+use crate::channel::{Definition, Message, Records, Usage, UsageRecord};
 use crate::holds::Holds;
 use crate::limits::Limits;
 use crate::pool::{Pool, Subnets, is_subnet};
@@ -409,7 +409,7 @@ impl Registry {
         self.arbiter.expire(now, &self.table);
     }
 
-    fn is_own(&self, record: &Record) -> bool {
+    fn is_own(&self, record: &UsageRecord) -> bool {
         record.peer == self.config.name
     }
 

@@ -7,12 +7,12 @@ use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 use weave_types::network::{Entry, MAX_NETWORKS, Network, State, User};
 
-use crate::channel::{Definition, Record};
+use crate::channel::{Definition, UsageRecord};
 use crate::pool::Subnets;
 
 /// Returns the networks that the records name, as far as `accepts` their subnets. `own` is this host.
 pub(crate) fn entries<'a>(
-    records: impl Iterator<Item = &'a Record>,
+    records: impl Iterator<Item = &'a UsageRecord>,
     accepts: impl Fn(Cidr) -> bool,
     own: PeerName,
 ) -> Vec<Entry> {
@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
 
-    fn record(host: u8, created: i64, name: &str, subnet: &str) -> Record {
+    fn record(host: u8, created: i64, name: &str, subnet: &str) -> UsageRecord {
         let network = json!({"name": name, "subnet": subnet, "internal": false});
         let uses = json!([{"created": created, "network": network, "holders": ["user"]}]);
         let peer = format!("00:00:00:00:00:{host:02x}");

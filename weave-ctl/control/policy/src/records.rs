@@ -109,7 +109,7 @@ enum Content {
 
 /// Unit of gossip. Of two records with one key, the later version wins.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct PolicyRecord {
     pub(crate) origin: PeerName,
     /// Unix milliseconds, or one more than the version that the record replaces.
     version: u64,
@@ -133,7 +133,7 @@ fn bucket_key(origin: PeerName, bucket: u8) -> u64 {
 
 /// Checked record.
 pub(crate) struct Entry {
-    pub(crate) record: Record,
+    pub(crate) record: PolicyRecord,
     /// Encoded record, as its origin wrote it.
     pub(crate) line: String,
     pub(crate) version: Version,
@@ -148,7 +148,7 @@ impl Entry {
         if line.len() > MAX_RECORD {
             return Err(PolicyError::TooLarge("it".to_owned(), MAX_RECORD));
         }
-        let mut record: Record =
+        let mut record: PolicyRecord =
             serde_json::from_str(line).map_err(|_| PolicyError::Record("it is not a record"))?;
         if record.version > highest_timestamp(now) {
             return Err(PolicyError::Record("its version is too high"));
@@ -395,7 +395,7 @@ impl Records {
             let version = competing.fold(now, |version, existing| {
                 correction(version, existing.version.number, true, u64::MAX).unwrap_or(version)
             });
-            let record = Record {
+            let record = PolicyRecord {
                 origin,
                 version,
                 content,

@@ -49,7 +49,7 @@ pub struct Cluster {
     pub shut_out: Option<String>,
     /// Lease of this host, if it is ephemeral.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lease: Option<Lease>,
+    pub lease: Option<LeaseStatus>,
     /// Things that an admin should see to.
     pub warnings: Vec<String>,
     /// Addresses, names and projects of this host that the other hosts refuse.
@@ -89,7 +89,7 @@ pub struct Refused {
 /// Permission of an ephemeral host to use its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Lease {
+pub struct LeaseStatus {
     /// Nickname of the admin that renews the lease.
     pub lessor: String,
     /// Absence after which the host is removed.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weave_api_types::hosts::{Cluster, Lease, Role};
+use weave_api_types::hosts::{Cluster, LeaseStatus, Role};
 
 use super::{Code, Finding, View, list, seconds};
 
@@ -92,7 +92,7 @@ fn absent_lessors(cluster: &Cluster) -> Vec<Finding> {
     found
 }
 
-fn overdue_lease(view: &View<'_>, lease: &Lease) -> Option<Finding> {
+fn overdue_lease(view: &View<'_>, lease: &LeaseStatus) -> Option<Finding> {
     let lessor = &lease.lessor;
     let finding = match lease.seconds_left {
         0 => Finding::problem(

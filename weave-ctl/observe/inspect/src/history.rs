@@ -24,7 +24,7 @@ struct Key {
 }
 
 #[derive(Default)]
-struct Record {
+struct FlowHistory {
     probes: u64,
     answered: bool,
     is_counted_by_pods: bool,
@@ -41,7 +41,7 @@ struct Record {
 #[derive(Default)]
 pub(crate) struct History {
     /// Most clients have one or two aggregates, and a map reserves room for eleven: boxes keep that small.
-    clients: BTreeMap<Option<End>, BTreeMap<Box<Key>, Box<Record>>>,
+    clients: BTreeMap<Option<End>, BTreeMap<Box<Key>, Box<FlowHistory>>>,
     len: usize,
     /// Number of connections that were not kept, and the time of the last, by the name of a container.
     lost: BTreeMap<String, (u64, u64)>,

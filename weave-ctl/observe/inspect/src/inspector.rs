@@ -32,7 +32,7 @@ use crate::messages::{
     ClusterView, Container, Finding, Host, Outcome, Probe, Request, RunProbe, Silence, Test, Wanted,
 };
 use crate::recorder::{Query, Recorder, Sender};
-use crate::scope::Scope;
+use crate::scope::HostScope;
 use crate::{Attachment, describe, probe};
 
 /// Time limit for the answer of another host.
@@ -80,10 +80,10 @@ pub(crate) enum Asker {
 
 impl Asker {
     /// Returns the projects to which the asker is limited.
-    fn scope(self, report: &Report) -> Option<Scope<'_>> {
+    fn scope(self, report: &Report) -> Option<HostScope<'_>> {
         match self {
             Self::ThisHost => None,
-            Self::OtherHost(peer) => Scope::all(report).remove(peer.to_string().as_str()),
+            Self::OtherHost(peer) => HostScope::all(report).remove(peer.to_string().as_str()),
         }
     }
 }
@@ -206,7 +206,7 @@ impl Inspector {
             join_all(asked)
         );
         let mut hosts = Vec::from_iter(others.into_iter().flatten());
-        let scopes = Scope::all(&report);
+        let scopes = HostScope::all(&report);
         for host in &mut hosts {
             if let Some(scope) = scopes.get(host.peer.as_str()) {
                 scope.restrict(host);
@@ -349,7 +349,7 @@ impl Inspector {
             return Ok(true);
         }
         let report = (self.0.report)(Detail::All).await?;
-        let is_inside = |scope: Scope<'_>| {
+        let is_inside = |scope: HostScope<'_>| {
             world
                 .workload(address)
                 .is_some_and(|one| scope.has(&one.namespace))

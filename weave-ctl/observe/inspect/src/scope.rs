@@ -8,9 +8,9 @@ use crate::messages::{End, Host, Kind};
 
 /// Projects to which a host is limited.
 #[derive(Clone, Copy)]
-pub(crate) struct Scope<'a>(&'a [String]);
+pub(crate) struct HostScope<'a>(&'a [String]);
 
-impl<'a> Scope<'a> {
+impl<'a> HostScope<'a> {
     /// Returns the scopes of the hosts that have one, by peer name.
     pub(crate) fn all(report: &'a Report) -> BTreeMap<&'a str, Self> {
         let hosts = report.cluster.iter().flat_map(|cluster| &cluster.hosts);

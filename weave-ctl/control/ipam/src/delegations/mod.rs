@@ -39,14 +39,14 @@ const DELEGATION_BIT: u64 = 1 << 63;
 
 /// Signed record.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Record {
+pub struct AddressRecord {
     /// Allocation range of the signer.
     pub of: Range,
     #[serde(flatten)]
     pub content: Content,
 }
 
-/// Payload of a [`Record`].
+/// Payload of an [`AddressRecord`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", tag = "kind")]
 pub enum Content {
@@ -146,7 +146,7 @@ impl Delegations {
         };
         for (arrival, line) in saved {
             if let Some(by) = Purpose::Addresses.signer(&line)
-                && let Ok(Record {
+                && let Ok(AddressRecord {
                     content: Content::Delegation { assignments },
                     ..
                 }) = serde_json::from_str(&line)
@@ -240,7 +240,7 @@ impl Delegations {
     }
 
     fn sign(&self, content: Content) -> Option<String> {
-        let record = Record {
+        let record = AddressRecord {
             of: self.range,
             content,
         };
@@ -305,7 +305,7 @@ impl Delegations {
         if self.records.contains_key(&key_of(digest)) {
             return None;
         }
-        let Record { of, content } = serde_json::from_str(line).ok()?;
+        let AddressRecord { of, content } = serde_json::from_str(line).ok()?;
         let by = Purpose::Addresses.signer(line)?;
         let signer = self
             .members

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Applicant, Fingerprint, Host, PublicKey, Record, Roster, Statement};
+use super::{Applicant, Fingerprint, Host, PublicKey, Roster, SignedStatement, Statement};
 
 /// Terms on which an ephemeral host is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ impl Lease {
     }
 }
 
-impl Record {
+impl SignedStatement {
     pub(super) fn lease(&self) -> Option<Lease> {
         let Statement::Admit {
             ephemeral,
@@ -67,11 +67,11 @@ impl Record {
 }
 
 /// Latest expiry of each admin.
-struct Expiries<'a>(BTreeMap<PublicKey, &'a Record>);
+struct Expiries<'a>(BTreeMap<PublicKey, &'a SignedStatement>);
 
 impl<'a> Expiries<'a> {
-    fn among(records: impl Iterator<Item = &'a Arc<Record>>) -> Self {
-        let mut latest = BTreeMap::<_, &Record>::new();
+    fn among(records: impl Iterator<Item = &'a Arc<SignedStatement>>) -> Self {
+        let mut latest = BTreeMap::<_, &SignedStatement>::new();
         for record in records.filter(|one| one.expiry_rank().is_some()) {
             let known = latest.entry(record.by).or_insert(record);
             if record.expiry_rank() > known.expiry_rank() {
@@ -81,7 +81,7 @@ impl<'a> Expiries<'a> {
         Self(latest)
     }
 
-    fn is_obsolete(&self, record: &Record) -> bool {
+    fn is_obsolete(&self, record: &SignedStatement) -> bool {
         let Some(latest) = self.0.get(&record.by) else {
             return false;
         };
@@ -95,7 +95,7 @@ impl<'a> Expiries<'a> {
 }
 
 /// Removes the admissions that have expired, and the expiries that later ones replace.
-pub(super) fn drop_obsolete(records: &mut Vec<&Arc<Record>>) {
+pub(super) fn drop_obsolete(records: &mut Vec<&Arc<SignedStatement>>) {
     let expiries = Expiries::among(records.clone().into_iter());
     records.retain(|record| !expiries.is_obsolete(record));
 }
@@ -129,7 +129,7 @@ impl Roster {
     #[must_use]
     pub fn expiry(&self, admin: PublicKey, keys: &[PublicKey]) -> Statement {
         let keys = BTreeSet::from_iter(keys);
-        let stays = |one: &&Arc<Record>| {
+        let stays = |one: &&Arc<SignedStatement>| {
             one.by == admin && matches!(&one.statement, Statement::Admit { key, .. } if !keys.contains(key))
         };
         let leases = self.records.values().filter(stays).filter_map(|one| one.lease());
@@ -149,7 +149,7 @@ impl Roster {
     ) -> Option<(PublicKey, Fingerprint, Applicant)> {
         let expiries = Expiries::among(self.records.values());
         // A host's own admission comes first, and a stranger must not cause more work.
-        let record = Record::decode(chain.first()?)?;
+        let record = SignedStatement::decode(chain.first()?)?;
         match &record.statement {
             Statement::Admit { key, host, token, .. }
                 if *key == host_key && expiries.is_obsolete(&record) =>

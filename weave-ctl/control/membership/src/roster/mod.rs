@@ -124,14 +124,14 @@ impl Statement {
 
 /// Statement with a valid signature.
 #[derive(Debug, PartialEq, Eq)]
-struct Record {
+struct SignedStatement {
     line: String,
     digest: Digest,
     by: PublicKey,
     statement: Statement,
 }
 
-impl Record {
+impl SignedStatement {
     fn decode(line: &str) -> Option<Self> {
         let by = Purpose::Roster.signer(line)?;
         let statement: Statement = serde_json::from_str(line).ok()?;
@@ -162,7 +162,7 @@ impl Record {
 }
 
 /// Returns the length of records, in bytes.
-fn size<'a>(records: impl IntoIterator<Item = &'a Arc<Record>>) -> usize {
+fn size<'a>(records: impl IntoIterator<Item = &'a Arc<SignedStatement>>) -> usize {
     records.into_iter().map(|one| one.line.len()).sum()
 }
 
@@ -253,13 +253,13 @@ pub enum Refusal {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Revocations {
     /// Records by the key that they exclude.
-    of: BTreeMap<PublicKey, Vec<Arc<Record>>>,
+    of: BTreeMap<PublicKey, Vec<Arc<SignedStatement>>>,
     /// Admins, with the records that they have confirmed.
     seen: BTreeSet<(PublicKey, Digest)>,
 }
 
 impl Revocations {
-    fn among<'a>(records: impl IntoIterator<Item = &'a Arc<Record>>) -> Self {
+    fn among<'a>(records: impl IntoIterator<Item = &'a Arc<SignedStatement>>) -> Self {
         let mut all = Self::default();
         for record in records {
             match &record.statement {
@@ -273,7 +273,7 @@ impl Revocations {
 
     /// Returns whether a line counts in spite of all revocations of its signer.
     fn spare(&self, signer: PublicKey, line: Digest) -> bool {
-        let keeps = |one: &Arc<Record>| matches!(&one.statement, Statement::Revoke { keeps, .. } if keeps.contains(&line));
+        let keeps = |one: &Arc<SignedStatement>| matches!(&one.statement, Statement::Revoke { keeps, .. } if keeps.contains(&line));
         let mut revocations = self.of.get(&signer).into_iter().flatten();
         revocations.all(|one| keeps(one) || self.seen.contains(&(one.by, line)))
     }
@@ -286,12 +286,12 @@ pub struct Roster {
     /// Public half of the recovery key, from which all authority comes.
     root: PublicKey,
     /// Records whose signer is or has been an admin, by their key in the gossip channel.
-    records: BTreeMap<u64, Arc<Record>>,
+    records: BTreeMap<u64, Arc<SignedStatement>>,
     revocations: Revocations,
     /// Keys that are out only because admins have revoked each other.
     contested: BTreeSet<PublicKey>,
     /// Records that count, each after the admission of its signer.
-    valid: Vec<Arc<Record>>,
+    valid: Vec<Arc<SignedStatement>>,
     /// Hosts whose admission as an admin counts, also revoked ones.
     admins: BTreeSet<PublicKey>,
     hosts: BTreeMap<PublicKey, Host>,
@@ -341,7 +341,7 @@ impl Roster {
 
     /// Reads all records of a cluster. Returns `None` if its creation record is missing.
     pub fn decode<'a>(lines: impl Iterator<Item = &'a str>) -> Option<Self> {
-        let records = Vec::from_iter(lines.filter_map(Record::decode).map(Arc::new));
+        let records = Vec::from_iter(lines.filter_map(SignedStatement::decode).map(Arc::new));
         let root = records.iter().find(|one| one.statement == Statement::Create)?.by;
         Some(Self::evaluate(root, &records))
     }
@@ -349,11 +349,11 @@ impl Roster {
     /// Returns the records that count if these revocations do, each after the admission of its signer.
     fn counting<'a>(
         root: PublicKey,
-        records: &'a [Arc<Record>],
+        records: &'a [Arc<SignedStatement>],
         revocations: &Revocations,
-    ) -> Vec<&'a Arc<Record>> {
+    ) -> Vec<&'a Arc<SignedStatement>> {
         let mut by_signer = BTreeMap::<_, Vec<_>>::new();
-        let counts = |one: &&Arc<Record>| one.by == root || revocations.spare(one.by, one.digest);
+        let counts = |one: &&Arc<SignedStatement>| one.by == root || revocations.spare(one.by, one.digest);
         for record in records.iter().filter(counts) {
             by_signer.entry(record.by).or_default().push(record);
         }
@@ -370,7 +370,7 @@ impl Roster {
 
     /// Returns the revocations that surely count, and those that may: they differ if admins have revoked each other. This
     /// is the alternating fixpoint of Van Gelder (1989).
-    fn resolve(root: PublicKey, records: &[Arc<Record>]) -> (Revocations, Revocations) {
+    fn resolve(root: PublicKey, records: &[Arc<SignedStatement>]) -> (Revocations, Revocations) {
         let left_by = |others: &Revocations| Revocations::among(Self::counting(root, records, others));
         let mut sure = Revocations::default();
         for _ in 0..MAX_ROUNDS {
@@ -383,7 +383,7 @@ impl Roster {
         (sure, possible)
     }
 
-    fn evaluate(root: PublicKey, records: &[Arc<Record>]) -> Self {
+    fn evaluate(root: PublicKey, records: &[Arc<SignedStatement>]) -> Self {
         let mut rooted = Self::counting(root, records, &Revocations::default());
         ephemeral::drop_obsolete(&mut rooted);
         let records = rooted
@@ -466,13 +466,14 @@ impl Roster {
     /// room.
     pub fn with<'a>(&self, lines: impl Iterator<Item = &'a str>) -> Option<Self> {
         let new = lines.filter(|line| !self.records.contains_key(&gossip_key(line)));
-        let new = Vec::from_iter(new.filter_map(Record::decode).map(Arc::new));
+        let new = Vec::from_iter(new.filter_map(SignedStatement::decode).map(Arc::new));
         // This check is quick, and the only one that a stranger can cause.
-        let has_known_signer = |one: &Arc<Record>| one.by == self.root || self.hosts.contains_key(&one.by);
+        let has_known_signer =
+            |one: &Arc<SignedStatement>| one.by == self.root || self.hosts.contains_key(&one.by);
         if !new.iter().any(has_known_signer) {
             return None;
         }
-        let is_new = |one: &Record| !self.records.contains_key(&gossip_key(&one.line));
+        let is_new = |one: &SignedStatement| !self.records.contains_key(&gossip_key(&one.line));
         let mut all = Vec::from_iter(self.records.values().chain(&new).cloned());
         if size(&all) > ROOM / 4 {
             let (sure, _) = Self::resolve(self.root, &all);
@@ -514,7 +515,7 @@ impl Roster {
     #[must_use]
     pub fn chain(&self, mut key: PublicKey) -> Vec<String> {
         let mut chain = Vec::new();
-        let admits = |one: &Record, wanted, as_admin: bool| matches!(one.statement, Statement::Admit { key, admin, .. } if key == wanted && (admin || !as_admin));
+        let admits = |one: &SignedStatement, wanted, as_admin: bool| matches!(one.statement, Statement::Admit { key, admin, .. } if key == wanted && (admin || !as_admin));
         let all = || self.valid.iter().chain(self.records.values());
         while key != self.root
             && chain.len() < MAX_CHAIN
@@ -578,7 +579,7 @@ impl Roster {
     /// Returns an admin's confirmation of the records of other admins that it has not confirmed yet.
     #[must_use]
     pub fn confirmation(&self, admin: PublicKey) -> Option<Statement> {
-        let is_new = |one: &&Arc<Record>| {
+        let is_new = |one: &&Arc<SignedStatement>| {
             ![admin, self.root].contains(&one.by)
                 && !matches!(one.statement, Statement::Seen { .. })
                 && !one.is_transient()

@@ -2,7 +2,7 @@
 
 use data_encoding::BASE64URL_NOPAD;
 
-use super::{Digest, PublicKey, Record, Roster, Statement};
+use super::{Digest, PublicKey, Roster, SignedStatement, Statement};
 
 /// Beginning of a [`Proof`] as text.
 const PREFIX: &str = "WEAVE-REVOCATION-";
@@ -40,7 +40,11 @@ impl Proof {
             .decode(encoded.as_bytes())
             .map_err(|_| DamagedProof)?;
         let text = String::from_utf8(bytes).map_err(|_| DamagedProof)?;
-        let last = text.lines().last().and_then(Record::decode).ok_or(DamagedProof)?;
+        let last = text
+            .lines()
+            .last()
+            .and_then(SignedStatement::decode)
+            .ok_or(DamagedProof)?;
         let Statement::Revoke { key, .. } = last.statement else {
             return Err(DamagedProof);
         };

@@ -36,14 +36,14 @@ const MIN_CONNECTION_SIZE: usize = 7;
 
 /// Decoded record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Record {
+pub(crate) struct PeerUpdate {
     /// Complete record, or a record that contains only the changed connections.
     pub(crate) peer: PeerSummary,
     /// Data needed to complete the record; `None` if it is complete.
     pub(crate) changes: Option<Changes>,
 }
 
-/// Description of the changes in an incomplete [`Record`].
+/// Description of the changes in an incomplete [`PeerUpdate`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Changes {
     /// Oldest version to which the changes can be applied.
@@ -228,7 +228,7 @@ fn put_link(out: &mut Writer, link: &ConnectionSummary) {
 }
 
 /// Decodes the output of [`records`]; skips peers with an invalid name.
-pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
+pub(crate) fn decode(payload: &[u8]) -> Result<Vec<PeerUpdate>, WireError> {
     let mut input = Reader(payload);
     let mut records = Vec::new();
     while !input.0.is_empty() {
@@ -265,7 +265,7 @@ pub(crate) fn decode(payload: &[u8]) -> Result<Vec<Record>, WireError> {
         };
         let links = (0..input.count(MIN_CONNECTION_SIZE)?).filter_map(|_| link(&mut input).transpose());
         let connections = links.collect::<Result<_, _>>()?;
-        records.extend(name.map(|name| Record {
+        records.extend(name.map(|name| PeerUpdate {
             peer: PeerSummary {
                 name,
                 nickname,
@@ -306,7 +306,7 @@ fn link(input: &mut Reader<'_>) -> Result<Option<ConnectionSummary>, WireError> 
     }))
 }
 
-impl Record {
+impl PeerUpdate {
     /// Returns the complete record, given the known record of the peer; `None` if the changes do not fit.
     #[must_use]
     pub(crate) fn complete(self, known: Option<&PeerSummary>) -> Option<PeerSummary> {
@@ -434,7 +434,7 @@ mod tests {
                 prop_assert!(states[seen[0]].uid != states[seen[1]].uid);
             }
             let payload = records(&sender, &mut Versions::from([(1, Version::default())]), 1000);
-            prop_assert_eq!(decode(&payload).unwrap(), [Record { peer: last.clone(), changes: None }]);
+            prop_assert_eq!(decode(&payload).unwrap(), [PeerUpdate { peer: last.clone(), changes: None }]);
         }
 
         #[test]

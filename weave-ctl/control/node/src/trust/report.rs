@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weave_api_types::hosts::{self, Cluster, Host, Lease};
+use weave_api_types::hosts::{self, Cluster, Host, LeaseStatus};
 use weave_api_types::v1::cluster::Grants;
 use weave_membership::roster::{Refusal, Role};
 use weave_types::name::PeerName;
@@ -99,7 +99,7 @@ impl Trust {
             locked: ours.is_locked(),
             shut_out: self.shut_out(),
             lease: ours.own().and_then(|own| {
-                Some(Lease {
+                Some(LeaseStatus {
                     lessor: roster.lessor_of(own)?.nickname.clone(),
                     absence_seconds: own.lease?.absence().as_secs(),
                     seconds_left: lease_left.as_secs(),

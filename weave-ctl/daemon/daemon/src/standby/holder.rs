@@ -22,7 +22,7 @@ use weave_sockets::{DnsPart, Key, SocketFile};
 use weave_types::paths::Paths;
 
 use super::descriptor_store;
-use super::host_dns::{Record, keeps_dns_port};
+use super::host_dns::{DnsHandover, keeps_dns_port};
 use super::schedule::{Daemon, Duty, LATE_HEARTBEAT};
 
 /// Maximum number of waiting connections that are closed in one step, so that a flood doesn't delay other duties.
@@ -176,7 +176,7 @@ impl Holder {
     /// Lets time pass, and carries out the duty for each socket.
     pub(super) fn advance(&mut self, elapsed: Duration) {
         self.daemon.advance(elapsed);
-        let host_dns = Record::read(&self.run_dir).map(|record| record.settings);
+        let host_dns = DnsHandover::read(&self.run_dir).map(|record| record.settings);
         if let Some(dns) = &host_dns
             && !self.daemon.is_connected()
         {

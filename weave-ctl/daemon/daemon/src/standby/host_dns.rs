@@ -18,13 +18,13 @@ const FILE_NAME: &str = "weave-dns.json";
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Record {
+pub(crate) struct DnsHandover {
     /// Address of the Docker engine.
     pub(crate) docker: String,
     pub(crate) settings: Settings,
 }
 
-impl Record {
+impl DnsHandover {
     pub(super) fn read(run_dir: &Path) -> Option<Self> {
         file::read_json(&run_dir.join(FILE_NAME))
     }
@@ -40,7 +40,7 @@ impl Record {
 /// Returns whether the standby process keeps the host's DNS port for containers.
 #[must_use]
 pub fn keeps_dns_port(run_dir: &Path) -> bool {
-    Record::read(run_dir).is_some()
+    DnsHandover::read(run_dir).is_some()
 }
 
 /// Lets the standby process close the host's DNS port like the other ports, even if containers use it.
@@ -52,7 +52,7 @@ pub fn release_dns_port(run_dir: &Path) {
 /// Describes what the containers of the proxy and of `weave dns-args` lose without weave. Without a record, only those of
 /// the proxy are found, at the engine `default_engine`.
 pub async fn container_losses(run_dir: &Path, default_engine: &str) -> Vec<String> {
-    let record = Record::read(run_dir);
+    let record = DnsHandover::read(run_dir);
     let record = record.as_ref();
     let engine = record.map_or(default_engine, |record| record.docker.as_str());
     if engine.is_empty() {
@@ -69,7 +69,7 @@ pub async fn container_losses(run_dir: &Path, default_engine: &str) -> Vec<Strin
 /// Returns whether a running container has the recorded nameserver. If Docker is too slow to tell, one may have. Blocks,
 /// while another thread drives the runtime.
 pub(super) fn has_clients(run_dir: &Path, runtime: &Handle) -> bool {
-    let Some(record) = Record::read(run_dir) else {
+    let Some(record) = DnsHandover::read(run_dir) else {
         return false;
     };
     let search = docker::uses_nameserver(&record.docker, |ip| record.settings.is_reached_at(ip));

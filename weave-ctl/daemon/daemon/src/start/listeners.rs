@@ -22,7 +22,7 @@ use weave_sockets::{Claim, Key, ports};
 use weave_transport as transport;
 
 use crate::options::LaunchOptions;
-use crate::standby::host_dns::{Record, release_dns_port};
+use crate::standby::host_dns::{DnsHandover, release_dns_port};
 
 /// Interval between attempts to get a port that another user occupies.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -222,7 +222,7 @@ pub(super) fn start_dns(options: &LaunchOptions, node: &NodeHandle) -> anyhow::R
         let run_dir = options.paths.run_dir.clone();
         server.handle().observe(config, move |settings| {
             let docker = docker.clone();
-            Record { docker, settings }.write(&run_dir);
+            DnsHandover { docker, settings }.write(&run_dir);
         });
     }
     Ok(Some(server))

@@ -23,7 +23,7 @@ pub enum Choice {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Record {
+struct SavedChoice {
     /// Projects are copied between hosts, and must not take their placement along.
     host: String,
     services: Choice,
@@ -32,7 +32,7 @@ struct Record {
 impl Choice {
     /// Returns the line for the override file of a host.
     pub(super) fn record(&self, host: &str) -> String {
-        let record = Record {
+        let record = SavedChoice {
             host: host.to_owned(),
             services: self.clone(),
         };
@@ -44,7 +44,7 @@ impl Choice {
         let Some(line) = text.lines().find_map(|line| line.strip_prefix(RECORD)) else {
             return Ok(None);
         };
-        let mut record: Record = serde_json::from_str(line).map_err(Failure::error)?;
+        let mut record: SavedChoice = serde_json::from_str(line).map_err(Failure::error)?;
         if record.host != host {
             bail!(
                 "The override file was written for the host {}. Name the services that run on {host}:\n  weave compose setup SERVICE...",
