@@ -229,7 +229,7 @@ pub fn exchange([one, two]: &[TcpStream; 2]) -> Result<()> {
 }
 
 /// Opens and closes `count` connections between two restricted containers, while an outsider tries the same and UDP
-/// flows overrun the table of flows. The lab has two hosts with `WEAVE_POLICY_FLOWS=16`.
+/// flows overrun the table of flows. The lab has two hosts with `--max-flows=16`.
 pub fn many_connections(lab: &Lab, count: u32) -> Result<()> {
     let [client, outsider, server] = App::launch_trio(lab)?;
     apply(lab.host(1)?, &only_between("client", "server", 80))?;

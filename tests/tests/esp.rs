@@ -178,7 +178,7 @@ fn no_gso_packet_is_dropped_on_the_way_to_a_low_short_id() {
     Plan::mesh(2).dual_stack().test("esp-low-id", check_low_short_id);
 }
 
-/// Host 1 changes its keys by age, host 2 by packet count. The password is changed while pings run.
+/// Host 1 changes the keys every few seconds. The password is changed while pings run.
 #[test]
 #[ignore = "needs root, ESP"]
 fn keys_and_the_password_change_without_a_lost_packet() {
@@ -186,7 +186,7 @@ fn keys_and_the_password_change_without_a_lost_packet() {
         .without_keys()
         .dual_stack()
         .host_options(1, with_password().arg("--rekey-after=4s"))
-        .host_options(2, with_password().arg("--rekey-packets=100"));
+        .host_options(2, with_password());
     plan.test("esp-keys", |lab: &Lab| {
         let tap = start_wiretap(lab)?;
         let (_, _, pings) = launch(lab)?;

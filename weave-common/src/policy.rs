@@ -19,8 +19,6 @@ pub const MAX_RULES: u32 = 1 << 20;
 pub const MAX_NAMES_PER_PORT: usize = 4096;
 /// Size of these two maps, which take memory only for their entries. Linux 5.10 refuses a map that could reach 4 GiB.
 pub const MAX_NAMES: usize = 1 << 23;
-/// Default number of tracked flows for each container and direction.
-pub const DEFAULT_FLOWS: u32 = 65536;
 /// Number of flows in a [`FlowSet`]. With seven, the kernel needs 512 bytes for a set.
 pub const FLOW_WAYS: usize = 7;
 /// Number of levels of a container's table of flows.

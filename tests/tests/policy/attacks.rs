@@ -164,7 +164,7 @@ fn a_denial_holds_for_every_address_of_its_target() {
 fn a_container_does_not_push_out_the_flows_of_its_neighbour() {
     let plan = Plan::mesh(1)
         .dual_stack()
-        .options(Options::new().env("WEAVE_POLICY_FLOWS", "64"));
+        .options(Options::new().arg("--max-flows=64"));
     plan.test("pol-share", |lab| {
         let ([client, noisy, server], host) = (App::launch_trio(lab)?, lab.host(1)?);
         apply(

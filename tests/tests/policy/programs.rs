@@ -32,7 +32,7 @@ fn with_kernel(name: &str, body: impl FnOnce(&mut Kernel) -> Result<()>) {
     let plan = Plan::mesh(1).dual_stack().without_firewall();
     plan.test(name, |lab| {
         body(&mut Kernel(
-            Enforcer::load(lab.host(1)?.bpf_dir(), HostNat::Off)?,
+            Enforcer::load(lab.host(1)?.bpf_dir(), HostNat::Off, 65536)?,
             Compiler::default(),
         ))
     });

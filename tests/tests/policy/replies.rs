@@ -136,6 +136,6 @@ fn a_full_table_of_flows_neither_refuses_new_tcp_connections_nor_breaks_an_open_
     let plan = Plan::mesh(2)
         .trusted()
         .dual_stack()
-        .options(Options::new().env("WEAVE_POLICY_FLOWS", "16"));
+        .options(Options::new().arg("--max-flows=16"));
     plan.test("pol-many", |lab| policy::many_connections(lab, 3000));
 }

@@ -30,7 +30,7 @@ fn server_speaks([client, server]: &[TcpStream; 2]) -> Result<()> {
 #[test]
 #[ignore = "needs root"]
 fn connections_to_a_sidecar_are_judged_by_their_real_port() {
-    let small_table = Options::new().env("WEAVE_POLICY_FLOWS", "64");
+    let small_table = Options::new().arg("--max-flows=64");
     Plan::mesh(1).dual_stack().options(small_table).test("sidecar", |lab: &Lab| {
         let host = lab.host(1)?;
         let [client, _, server] = App::launch_trio(lab)?;

@@ -2,8 +2,11 @@
 //!
 //! Flags that ask for a missing feature are refused; flags that make no difference only cause a warning.
 
-use clap::{Arg, Command};
-use weave_config::{Layer, boolean};
+use std::convert::Infallible;
+use std::ffi::OsStr;
+
+use clap::{Arg, Command, ValueEnum as _};
+use weave_config::{DatapathChoice, Layer, boolean};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ArgumentKind {
@@ -108,9 +111,15 @@ pub fn with_other_flags(command: Command) -> Command {
         .hide(true)
         .allow_hyphen_values(true);
     command
+        .mut_arg("datapath", |arg| arg.value_parser(datapath_or_device))
         .args(others)
         .arg(version.value_parser(clap::value_parser!(i64)))
         .args_override_self(true)
+}
+
+/// Parses `--datapath`, for which Weave Net 2 takes the name of a device. [`find`] discards such a value.
+fn datapath_or_device(text: &str) -> Result<DatapathChoice, Infallible> {
+    Ok(DatapathChoice::from_str(text, false).unwrap_or(DatapathChoice::Auto))
 }
 
 /// Finds the flags among the parsed arguments, and removes values without effect from `layer`.
@@ -128,9 +137,10 @@ pub fn find(matches: &clap::ArgMatches, layer: &mut Layer) -> Found {
             _ => {}
         }
     }
-    // Weave Net 2 takes the name of a device here.
-    if let Some(name) = matches.get_one::<String>("datapath")
-        && weave_overlay::backend::Choice::from_name(name).is_none()
+    let datapath = matches.get_raw("datapath").and_then(Iterator::last);
+    if let Some(name) = datapath.and_then(OsStr::to_str)
+        && !name.is_empty()
+        && DatapathChoice::from_str(name, false).is_err()
     {
         layer.entries.remove("datapath");
         notes.push(format!(

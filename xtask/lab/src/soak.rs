@@ -105,7 +105,7 @@ pub fn run(args: &Args) -> Result<()> {
         heading("A million connections under network policy, with a table of 16 flows");
         policy::many_connections(
             &plan()
-                .options(Options::new().env("WEAVE_POLICY_FLOWS", "16"))
+                .options(Options::new().arg("--max-flows=16"))
                 .build("soak-flows")?,
             1_000_000,
         )?;

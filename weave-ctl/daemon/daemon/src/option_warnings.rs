@@ -33,9 +33,12 @@ pub fn unusable_values(options: &LaunchOptions) -> Vec<(&'static str, String)> {
         ("status-addr", Some(listeners(&options.config.status_addr))),
         ("metrics-addr", Some(listeners(&options.config.metrics_addr))),
         ("proxy-listen", Some(proxy.try_for_each(usable::listener))),
-        ("trusted-subnets", Some(hosts(&options.trusted_subnets))),
-        ("peers-behind", Some(hosts(&options.peers_behind))),
-        ("rekey-after", Some(usable::interval(options.key_lifetime.age))),
+        ("trusted-subnets", Some(hosts(&options.config.trusted_subnets))),
+        ("peers-behind", Some(hosts(&options.config.peers_behind))),
+        (
+            "rekey-after",
+            Some(usable::interval(options.config.rekey_after.0)),
+        ),
     ];
     let message = |(key, checked): (_, Option<Checked>)| Some((key, checked?.err()?.to_string()));
     all.into_iter().filter_map(message).collect()

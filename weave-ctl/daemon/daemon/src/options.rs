@@ -10,14 +10,11 @@ pub use weave_docker::options::{PluginOptions, ProxyOptions, Run};
 use weave_ipam::mode::InitMode;
 use weave_linux::firewall::Traffic;
 use weave_mesh::crypto::Password;
-use weave_overlay::fastdp::esp::KeyLifetime;
-use weave_overlay::fastdp::xdp::XdpPolicy;
 pub use weave_reconciler::policy::Options as PolicyOptions;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 use weave_types::paths::Paths;
-use weave_types::trusted::TrustedSubnets;
 
 use crate::saved_password::SavedPassword;
 
@@ -42,16 +39,10 @@ pub struct LaunchOptions {
     pub launch: Option<String>,
     /// Whether a standby process holds the sockets, and answers Docker while the daemon is not running.
     pub standby: bool,
-    /// Back end of the fast path.
-    pub datapath: weave_overlay::backend::Choice,
-    /// XDP mode on underlay interfaces.
-    pub xdp: XdpPolicy,
     /// Use the password in the Secret of the Kubernetes cluster.
     pub follows_secret: bool,
     /// Network policy.
     pub policy: PolicyOptions,
-    /// Limits after which the keys of ESP are replaced.
-    pub key_lifetime: KeyLifetime,
     /// Password that encrypts traffic between peers; never empty.
     /// The daemon takes it at its start, which leaves `None` here.
     pub password: Option<Password>,
@@ -59,10 +50,6 @@ pub struct LaunchOptions {
     pub host_key: Option<bool>,
     /// Location in which the password is kept for the next start.
     pub saved_password: SavedPassword,
-    /// Networks in which only the control connection is encrypted.
-    pub trusted_subnets: TrustedSubnets,
-    /// Networks behind this host (containers, virtual machines) in which peers run that may use the mesh ports.
-    pub peers_behind: TrustedSubnets,
     /// Address allocation; `None` if disabled.
     pub ipam: Option<IpamOptions>,
     /// WeaveDNS; `None` if disabled.

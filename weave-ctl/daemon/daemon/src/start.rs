@@ -345,7 +345,7 @@ async fn run_once(
         node.handle(time_since(started), input);
     }
 
-    let trusted = options.trusted_subnets.clone();
+    let trusted = options.config.trusted_subnets.clone();
     let mut connections = Connections::new(
         node.handshake_config(),
         trusted,

@@ -12,31 +12,6 @@ use crate::fastdp::datapath::Datapath;
 use crate::forwarding::Tables;
 use crate::ovs::OpenVswitch;
 
-/// Back end requested with `--datapath`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Choice {
-    /// BPF, or else Open vSwitch, or else no fast path.
-    #[default]
-    Auto,
-    /// BPF programs.
-    Bpf,
-    /// Open vSwitch.
-    Ovs,
-}
-
-impl Choice {
-    /// Returns the choice with this name on the command line.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        match name {
-            "auto" | "" => Some(Self::Auto),
-            "bpf" => Some(Self::Bpf),
-            "ovs" => Some(Self::Ovs),
-            _ => None,
-        }
-    }
-}
-
 /// MAC address that the fast path has learnt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LearntMac {

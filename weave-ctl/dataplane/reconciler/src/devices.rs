@@ -121,7 +121,7 @@ impl Devices {
             Some("--no-netkit")
         } else if !overlays.is_bpf() {
             Some("netkit is faster only with BPF")
-        } else if config.is_encrypted && config.trusted_subnets.texts().next().is_none() {
+        } else if config.is_encrypted && config.options.trusted_subnets.texts().next().is_none() {
             Some("netkit is not faster with encryption")
         } else {
             (self.has_netkit == Some(false)).then_some("netkit needs Linux 6.10 with CONFIG_NETKIT")

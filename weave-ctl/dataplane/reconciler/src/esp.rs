@@ -103,7 +103,7 @@ impl Esp {
     /// Returns whether a next hop of an earlier daemon matches this daemon's encryption options, and still has its tunnel.
     pub(crate) fn may_keep(&self, config: &Config, hop: &NextHop) -> bool {
         if hop.flags & NextHop::ENCRYPTED == 0 {
-            return !config.is_encrypted || config.trusted_subnets.contains(ip_addr(hop.remote_ip));
+            return !config.is_encrypted || config.options.trusted_subnets.contains(ip_addr(hop.remote_ip));
         }
         let tunnels = self.tunnels.as_ref();
         config.is_encrypted && tunnels.is_ok_and(|tunnels| tunnels.protects(selector_of(hop)))
@@ -316,7 +316,7 @@ impl Esp {
         };
         let encrypted = hops.values().filter(|hop| hop.flags & NextHop::ENCRYPTED != 0);
         let in_use = encrypted.map(selector_of).collect();
-        let checked = tunnels.check(now, host.config.key_lifetime.packets, &in_use, grace)?;
+        let checked = tunnels.check(now, &in_use, grace)?;
         host.repairs.record(&checked.repairs);
         tokio::spawn(host.firewall.port_rules.demand_encryption(tunnels.remotes()));
         for owner in checked.worn {

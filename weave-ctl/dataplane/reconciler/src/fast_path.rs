@@ -3,6 +3,7 @@
 
 use anyhow::{Result, anyhow};
 use weave_api_types::fastdp::UNCHECKED;
+use weave_config::DatapathChoice;
 use weave_linux::bridge::{self, PortFlags, VxlanRole};
 use weave_linux::link::Link;
 use weave_linux::openvswitch::devices::DATAPATH;
@@ -10,7 +11,7 @@ use weave_linux::openvswitch::{Client, devices};
 use weave_linux::{Netlink, bridge_check};
 use weave_node::Input;
 use weave_node_handle::NodeHandle;
-use weave_overlay::backend::{Backend, Choice};
+use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::{Datapath, vxlan_name};
 use weave_overlay::fastdp::loader::HostNat;
 use weave_overlay::fastdp::{attach, networks};
@@ -50,14 +51,14 @@ impl Start<'_> {
                 one_line(&error)
             )
         };
-        let fast_path = match self.config.datapath {
+        let fast_path = match self.config.options.datapath {
             _ if self.config.options.no_fastdp => {
                 tracing::info!("The fast path is disabled (--no-fastdp); frames take sleeve");
                 Err("--no-fastdp".to_owned())
             }
-            Choice::Bpf => Ok(self.bpf().await.map_err(|error| refuse("bpf", error))?),
-            Choice::Ovs => Ok(self.ovs(None).await.map_err(|error| refuse("ovs", error))?),
-            Choice::Auto => self.auto().await,
+            DatapathChoice::Bpf => Ok(self.bpf().await.map_err(|error| refuse("bpf", error))?),
+            DatapathChoice::Ovs => Ok(self.ovs(None).await.map_err(|error| refuse("ovs", error))?),
+            DatapathChoice::Auto => self.auto().await,
         };
         if fast_path.is_err() {
             self.clear_bpf().await;
@@ -177,7 +178,7 @@ fn load_programs(config: &Config) -> Result<Datapath> {
     };
     let mut datapath = Datapath::load(
         &config.paths.bpf_dir,
-        config.xdp,
+        config.options.xdp,
         host_nat,
         config.options.max_containers,
     )?;

@@ -266,8 +266,8 @@ impl HostHandle {
         if let Some(policy) = &mut report.policy {
             policy.usage = self.policy().usage().await;
         }
-        report.router.trusted_subnets = config.trusted_subnets.texts().collect();
-        report.router.peers_behind = config.peers_behind.texts().collect();
+        report.router.trusted_subnets = config.options.trusted_subnets.texts().collect();
+        report.router.peers_behind = config.options.peers_behind.texts().collect();
         for (address, device) in refused::senders(self.0.nl.ns()).await {
             let text =
                 format!("weave's own firewall rules drop what {address} sends to its ports through {device}");

@@ -43,14 +43,10 @@ pub use repairs::{RepairLog, Repairs};
 pub use secondary::PendingInterface;
 pub use start::{Guarded, Prepared, Running};
 use weave_linux::firewall::Traffic;
-use weave_overlay::backend::Choice;
-use weave_overlay::fastdp::esp::KeyLifetime;
-use weave_overlay::fastdp::xdp::XdpPolicy;
 use weave_types::address::Cidr;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
 use weave_types::paths::Paths;
-use weave_types::trusted::TrustedSubnets;
 
 /// Settings of the host, from the launch options of the same names.
 #[derive(Debug, Clone)]
@@ -73,20 +69,10 @@ pub struct Config {
     pub traffic: Traffic,
     /// Port of WeaveDNS to which queries for port 53 are redirected; `None` if it needs no such rules.
     pub dns_redirect: Option<u16>,
-    /// Requested backend of the fast path.
-    pub datapath: Choice,
-    /// When to use XDP on underlay interfaces.
-    pub xdp: XdpPolicy,
     /// Unprivileged user who occupies sleeve's UDP port.
     pub udp_port_user: Option<u32>,
     /// Whether traffic between hosts is encrypted.
     pub is_encrypted: bool,
-    /// Limits after which ESP keys are replaced.
-    pub key_lifetime: KeyLifetime,
-    /// Underlay subnets in which frames need no encryption.
-    pub trusted_subnets: TrustedSubnets,
-    /// Subnets given with `--peers-behind`.
-    pub peers_behind: TrustedSubnets,
     /// Settings of network policy.
     pub policy: policy::Options,
     /// Directories for state, runtime files and BPF pins.

@@ -96,6 +96,7 @@ pub struct Kernel {
 #[derive(Default)]
 struct State {
     bpf_dir: PathBuf,
+    max_flows: u32,
     bridge: String,
     allow_multicast: bool,
     /// Whether the BPF programs judge packets after their translation, as in Kubernetes. Otherwise nftables does that.
@@ -186,6 +187,7 @@ impl Kernel {
     pub(crate) fn new(config: &Config) -> Self {
         let state = State {
             bpf_dir: config.paths.bpf_dir.clone(),
+            max_flows: config.options.max_flows,
             bridge: config.options.weave_bridge.clone(),
             allow_multicast: config.policy.allow_multicast,
             after_nat: config.policy.kubernetes,
@@ -306,7 +308,7 @@ async fn exits(nl: &Netlink, bridge: &str) -> Result<Vec<Exit>, NetError> {
 impl State {
     fn load(&self) -> anyhow::Result<Enforcer> {
         let host_nat = if self.after_nat { HostNat::On } else { HostNat::Off };
-        block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat))
+        block_in_place(|| Enforcer::load(&self.bpf_dir, host_nat, self.max_flows))
     }
 
     /// Loads the programs, if this host uses BPF. After a failure the first policy tries again, and reports it.

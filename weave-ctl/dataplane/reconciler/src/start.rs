@@ -124,7 +124,7 @@ impl Guarded {
             tracing::warn!(error = %problem, "containers get no IPv6 addresses");
             config.ipv6 = None;
         }
-        crate::policy::close_if_rules_are_lost(nl, &config.paths.bpf_dir)
+        crate::policy::close_if_rules_are_lost(nl, &config.paths.bpf_dir, config.options.max_flows)
             .await
             .context("cannot keep the containers with network policy closed")?;
         let overlays = Overlays::start(&config, nl, node, short_id, mtu.bytes()).await?;
@@ -155,7 +155,7 @@ impl Guarded {
             name: config.name,
             port: config.options.port,
             is_encrypted: config.is_encrypted,
-            trusted_subnets: config.trusted_subnets.clone(),
+            trusted_subnets: config.options.trusted_subnets.clone(),
             no_fastdp: overlays.fastdp.is_err().then_some(if config.options.no_fastdp {
                 Fallback::Disabled
             } else {

@@ -15,7 +15,7 @@ use weave_linux::xfrm::{Direction, State, Xfrm};
 use weave_linux::{NetError, Netns};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::secrets;
-use weave_overlay::fastdp::esp::{derive_key, lane_parameters};
+use weave_overlay::fastdp::esp::{MAX_PACKETS_PER_KEY, derive_key, lane_parameters};
 use weave_paths::SessionId;
 use weave_paths::esp::KeyParameters;
 use weave_types::Now;
@@ -236,11 +236,10 @@ impl Tunnels {
     }
 
     /// Restores policies, and deletes the closed tunnels that none of `hops` has needed within `grace`. A key is worn after
-    /// `max_packets`.
+    /// [`MAX_PACKETS_PER_KEY`].
     pub(crate) fn check(
         &mut self,
         now: Now,
-        max_packets: u64,
         hops: &BTreeSet<Selector>,
         grace: Duration,
     ) -> Result<TunnelCheck, NetError> {
@@ -274,7 +273,7 @@ impl Tunnels {
             };
             if tunnel.states.len() < before {
                 checked.lost.push(session.owner);
-            } else if packets >= max_packets && !session.is_worn {
+            } else if packets >= MAX_PACKETS_PER_KEY && !session.is_worn {
                 session.is_worn = true;
                 checked.worn.push(session.owner);
             }

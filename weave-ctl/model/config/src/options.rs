@@ -6,8 +6,9 @@ use std::path::PathBuf;
 
 use clap::ValueHint;
 use serde::{Deserialize, Serialize};
+use weave_types::trusted::TrustedSubnets;
 
-use crate::{Interval, LogFormat, Mtu, accept_boolean_value};
+use crate::{DatapathChoice, Interval, LogFormat, Mtu, XdpPolicy, accept_boolean_value};
 
 /// Default allocation range.
 pub const DEFAULT_RANGE: &str = "10.32.0.0/12";
@@ -105,7 +106,7 @@ pub struct Config {
         default_value = "",
         help_heading = "Other hosts"
     )]
-    pub peers_behind: String,
+    pub peers_behind: TrustedSubnets,
 
     /// Subnets in which traffic is not encrypted, if both hosts list them
     #[arg(
@@ -114,7 +115,7 @@ pub struct Config {
         default_value = "",
         help_heading = "Encryption"
     )]
-    pub trusted_subnets: String,
+    pub trusted_subnets: TrustedSubnets,
     /// Encrypt in userspace (sleeve) only, not in the kernel with IPsec ESP
     #[arg(long, help_heading = "Encryption")]
     pub no_esp: bool,
@@ -126,9 +127,6 @@ pub struct Config {
         help_heading = "Encryption"
     )]
     pub rekey_after: Interval,
-    /// Replace the ESP keys of incoming traffic when one has protected this many packets
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..), default_value = "1073741824", help_heading = "Encryption")]
-    pub rekey_packets: u64,
 
     /// Range of the containers' addresses, the same on all hosts; empty to disable allocation
     #[arg(long, value_name = "CIDR", alias = "iprange", default_value = DEFAULT_RANGE, help_heading = "Addresses")]
@@ -195,11 +193,23 @@ pub struct Config {
     #[arg(long, help_heading = "Data path")]
     pub no_fastdp: bool,
     /// Back end of the fast path: bpf, ovs (the kernel's Open vSwitch), or auto for the first of them that works
-    #[arg(long, value_name = "KIND", default_value = "auto", help_heading = "Data path")]
-    pub datapath: String,
+    #[arg(
+        long,
+        value_name = "KIND",
+        default_value = "auto",
+        help_heading = "Data path",
+        hide_possible_values = true
+    )]
+    pub datapath: DatapathChoice,
     /// XDP mode on the host's network cards: auto, native, generic or off
-    #[arg(long, value_name = "MODE", default_value = "auto", help_heading = "Data path")]
-    pub xdp: String,
+    #[arg(
+        long,
+        value_name = "MODE",
+        default_value = "auto",
+        help_heading = "Data path",
+        hide_possible_values = true
+    )]
+    pub xdp: XdpPolicy,
     /// Number of containers on all hosts together for which the fast path's tables have room. Each takes about 350 bytes
     /// of this host's memory
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(16..=1_000_000), default_value = "8192", help_heading = "Data path")]
@@ -224,6 +234,9 @@ pub struct Config {
     /// Allow multicast traffic even if no network policy rule allows it
     #[arg(long, default_value = "true", help_heading = "Isolation")]
     pub allow_mcast: bool,
+    /// Number of flows that network policy tracks for each container and direction
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(16..=4_000_000), default_value = "65536", help_heading = "Isolation")]
+    pub max_flows: u32,
     /// Allow containers to send from addresses that were not assigned to them
     #[arg(long, help_heading = "Isolation")]
     pub no_spoof_check: bool,

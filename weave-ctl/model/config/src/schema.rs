@@ -4,6 +4,7 @@ use std::any::TypeId;
 use std::error::Error as _;
 use std::sync::LazyLock;
 
+use clap::error::{ContextKind, ContextValue};
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, ValueHint};
 use serde_json::{Map, Value};
 
@@ -128,6 +129,16 @@ pub(crate) fn parse(key: &str, texts: &[String]) -> Result<Value, Problem> {
     }
 }
 
+/// Lists the values of an option with a fixed set of them, if that is what an error is about.
+#[must_use]
+pub fn choices_hint(error: &clap::Error) -> Option<String> {
+    let ContextValue::Strings(choices) = error.get(ContextKind::ValidValue)? else {
+        return None;
+    };
+    let (last, others) = choices.split_last()?;
+    Some(format!("use {} or {last}", others.join(", ")))
+}
+
 /// Says which values an option takes.
 fn hint(arg: &Arg, error: &clap::Error) -> String {
     if is_boolean(arg) {
@@ -136,19 +147,14 @@ fn hint(arg: &Arg, error: &clap::Error) -> String {
     if error.source().is_some_and(|cause| cause.is::<InvalidDuration>()) {
         return "use a number with the unit ms, s, m, h or d, such as 90s or 7d".to_owned();
     }
-    let choices = Vec::from_iter(
-        arg.get_possible_values()
-            .iter()
-            .map(|one| one.get_name().to_owned()),
-    );
-    if !choices.is_empty() {
-        return format!("use {}", choices.join(" or "));
+    if let Some(hint) = choices_hint(error) {
+        return hint;
     }
     let cause = error
         .source()
         .map_or_else(|| "it must not be empty".to_owned(), ToString::to_string);
     match arg.get_default_values() {
-        [default] => format!("{cause}; the default is {}", default.display()),
+        [default] if !default.is_empty() => format!("{cause}; the default is {}", default.display()),
         _ => cause,
     }
 }

@@ -19,7 +19,7 @@ fn a_file_takes_the_types_of_toml() {
     assert_eq!(config.rekey_after, Interval(Duration::from_hours(7 * 24)));
     assert_eq!(config.password_file.unwrap(), Path::new("/etc/w/secret"));
     assert_eq!(config.peers, ["a", "b:1"]);
-    assert_eq!(config.trusted_subnets, "10.0.0.0/8,fd00::/8");
+    assert_eq!(String::from(config.trusted_subnets), "10.0.0.0/8,fd00::/8");
 }
 
 #[test]
@@ -31,6 +31,10 @@ fn a_mistake_is_refused_with_its_line_and_a_suggestion() {
         ("no-dns = 'yes'", "use true or false"),
         ("log-format = 'xml'", "use text or json"),
         ("rekey-after = '1w'", "such as 90s or 7d"),
+        ("datapath = 'fast'", "use auto, bpf or ovs"),
+        ("xdp = 'on'", "use auto, native, generic or off"),
+        ("peers-behind = 'lan'", "invalid CIDR address: lan"),
+        ("max-flows = 1", "the default is 65536"),
         ("[dns]", "no sections"),
         ("mtu = 1500", "duplicate key"),
         ("password = 'hunter2'", "set password-file"),

@@ -58,3 +58,29 @@ pub enum LogFormat {
     Text,
     Json,
 }
+
+/// Back end of the fast path that `--datapath` asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DatapathChoice {
+    /// BPF, or else Open vSwitch, or else no fast path.
+    Auto,
+    /// BPF programs.
+    Bpf,
+    /// Open vSwitch.
+    Ovs,
+}
+
+/// XDP mode that `--xdp` asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum XdpPolicy {
+    /// Native mode on drivers that benefit from it, else off.
+    Auto,
+    /// Native mode: in the driver.
+    Native,
+    /// Generic mode: in the network stack. Slower, meant for tests.
+    Generic,
+    /// No XDP program.
+    Off,
+}

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnetwork::IpNetwork;
+use serde::{Deserialize, Serialize};
 
 use crate::address::network;
 
@@ -13,7 +14,8 @@ use crate::address::network;
 pub struct InvalidSubnet(String);
 
 /// IPv4 and IPv6 subnets in which traffic needs no encryption.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct TrustedSubnets(Vec<IpNetwork>);
 
 impl TrustedSubnets {
@@ -46,6 +48,20 @@ impl FromStr for TrustedSubnets {
             .split(',')
             .map(|part| subnet(part).ok_or_else(|| InvalidSubnet(part.to_owned())));
         subnets.collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl TryFrom<String> for TrustedSubnets {
+    type Error = InvalidSubnet;
+
+    fn try_from(text: String) -> Result<Self, InvalidSubnet> {
+        text.parse()
+    }
+}
+
+impl From<TrustedSubnets> for String {
+    fn from(subnets: TrustedSubnets) -> Self {
+        Vec::from_iter(subnets.texts()).join(",")
     }
 }
 

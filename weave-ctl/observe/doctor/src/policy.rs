@@ -23,7 +23,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let full = (flows * 10 > capacity * 9).then(|| {
         Finding::note(Code::PolicyFlows, format!("a container has almost filled its table of flows for network policy: {flows} of {capacity} entries"))
             .why("late replies of or to this container may be dropped; other containers have tables of their own")
-            .run(format!("weave stop && WEAVE_POLICY_FLOWS={} weave launch --resume", capacity * 4))
+            .run(format!("weave options set --max-flows={}", capacity * 4))
     });
     let quarantines = policy.quarantines.iter().map(|one| quarantined(view, one));
     failing.chain(incomplete).chain(full).chain(quarantines).collect()

@@ -29,15 +29,8 @@ pub(super) fn host(options: &LaunchOptions, name: PeerName, is_encrypted: bool) 
         ipv6: options.ipv6(),
         traffic: options.traffic(),
         dns_redirect: options.dns.as_ref().and_then(|dns| dns.redirected_port),
-        datapath: options.datapath,
-        xdp: options.xdp,
-
         udp_port_user: None,
-
         is_encrypted,
-        key_lifetime: options.key_lifetime,
-        trusted_subnets: options.trusted_subnets.clone(),
-        peers_behind: options.peers_behind.clone(),
         policy: options.policy.clone(),
         paths: options.paths.clone(),
     }

@@ -5,7 +5,7 @@ use std::error::Error as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use serde::{Deserialize, Serialize};
 use weave_compat::flags as other_flags;
-use weave_config::{Config, Layer, NotBoolean, Origin, accept_boolean_value};
+use weave_config::{Config, Layer, NotBoolean, Origin, accept_boolean_value, choices_hint};
 use weave_membership::roster::token::TOKEN_PREFIX;
 use weave_mesh::crypto::Password;
 
@@ -187,7 +187,14 @@ pub fn flag_error(error: &clap::Error, command: &str) -> Failure {
     let flag = shown.split([' ', '[', '=']).next().unwrap_or_default();
     let value = context(ContextKind::InvalidValue);
     let source = error.source();
-    let reason = source.map_or_else(|| "invalid syntax".to_owned(), ToString::to_string);
+    let reason = source.map(ToString::to_string).or_else(|| choices_hint(error));
+    let reason = reason.unwrap_or_else(|| "invalid syntax".to_owned());
+    // Weave Net has a text of its own for this flag (cli.md 6).
+    if flag == "--trusted-subnets" && error.kind() == ErrorKind::ValueValidation {
+        return super::options::fatal(format!(
+            "Unable to parse trusted subnets: {reason}. Give {flag} as 10.0.1.0/24,10.0.2.0/24."
+        ));
+    }
     let text = match error.kind() {
         ErrorKind::UnknownArgument => format!("flag provided but not defined: {flag}"),
         ErrorKind::InvalidValue if value.is_empty() => format!("flag needs an argument: {flag}"),

@@ -9,8 +9,6 @@ use weave_daemon::saved_password::SavedPassword;
 use weave_ipam::mode::InitMode;
 use weave_kube::settings::Settings;
 use weave_node_handle::peer_names::ParsedPeers;
-use weave_overlay::backend::Choice;
-use weave_overlay::fastdp::esp::KeyLifetime;
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 
@@ -107,7 +105,6 @@ pub(crate) fn checked(layers: &Layers, env: &Env) -> Result<LaunchOptions, Failu
     let Resolved { config, effective } = layers.resolve()?;
     let options = derive(config, &effective, env).map_err(|invalid| invalid.explain(&effective))?;
     conflicts::check(&options, &effective).map_err(|invalid| invalid.explain(&effective))?;
-    weave_overlay::policy::pins::flow_capacity().map_err(Failure::error)?;
     Ok(options)
 }
 
@@ -145,25 +142,6 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
         &env.paths.run_dir,
         docker_daemons,
     )?;
-    let trusted_subnets = config.trusted_subnets.parse();
-    let trusted_subnets = trusted_subnets.map_err(|e| {
-        invalid(
-            &["trusted-subnets"],
-            format!(
-                "Unable to parse trusted subnets: {e}. Give --trusted-subnets as 10.0.1.0/24,10.0.2.0/24."
-            ),
-        )
-    })?;
-    let peers_behind = config.peers_behind.parse();
-    let peers_behind = peers_behind.map_err(|e| {
-        invalid(
-            &["peers-behind"],
-            format!(
-                "Unable to parse the addresses of peers behind this host: {e}. Give --peers-behind as \
-             172.17.0.2/32,192.168.122.0/24."
-            ),
-        )
-    })?;
     let mut paths = env.paths.clone();
     if let Some(dir) = &config.data_dir {
         paths.data_dir.clone_from(dir);
@@ -172,8 +150,6 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
         return Err(invalid(&["peers"], error));
     }
     check_names(&config)?;
-    let datapath = Choice::from_name(&config.datapath);
-    let datapath = datapath.ok_or_else(|| invalid(&["datapath"], "datapath must be auto, bpf or ovs"))?;
 
     let options = LaunchOptions {
         name,
@@ -183,12 +159,6 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
         managed: false,
         launch: None,
         standby: !env.foreground,
-        datapath,
-        xdp: config.xdp.parse().map_err(|error| invalid(&["xdp"], error))?,
-        key_lifetime: KeyLifetime {
-            age: config.rekey_after.0,
-            packets: config.rekey_packets,
-        },
         follows_secret: false,
         policy: PolicyOptions {
             dir: config.policy_dir.clone(),
@@ -200,8 +170,6 @@ fn derive(config: Config, effective: &Layer, env: &Env) -> Result<LaunchOptions,
         saved_password: SavedPassword {
             directories: saved::directories(&env.paths, config.data_dir.as_deref()),
         },
-        trusted_subnets,
-        peers_behind,
         ipam: ipam(&config, effective)?,
         dns: dns::checked(&config)?,
         plugin: plugin::checked(&config, &docker_api, env),

@@ -62,7 +62,7 @@ fn defaults() {
             o.resume,
             o.config.host,
             o.config.mtu,
-            o.xdp
+            o.config.xdp
         ),
         (true, false, None, Mtu::Auto, XdpPolicy::Auto)
     );
@@ -112,7 +112,7 @@ fn values() {
         ),
         ("n", 7000, 0, false)
     );
-    assert_eq!((o.config.mtu, o.xdp), (Mtu::Bytes(1400), XdpPolicy::Off));
+    assert_eq!((o.config.mtu, o.config.xdp), (Mtu::Bytes(1400), XdpPolicy::Off));
     assert_eq!(
         (
             o.config.http_addr.as_str(),
@@ -209,10 +209,6 @@ fn errors_before_the_start() {
         (
             "--log-level loud",
             "not a valid logrus Level: \"loud\". Use debug, info, warning or error.",
-        ),
-        (
-            "--xdp fast",
-            "unknown XDP mode \"fast\": use auto, native, generic or off",
         ),
         (
             "--min-protocol-version 3",
@@ -401,8 +397,13 @@ fn nothing_prints_a_password() {
 }
 
 #[test]
+fn a_wrong_choice_is_answered_with_the_right_ones() {
+    assert!(refusal("--xdp fast").contains("--xdp: use auto, native, generic or off"));
+}
+
+#[test]
 fn trusted_subnets_and_no_fastdp() {
-    let texts = |o: LaunchOptions| o.trusted_subnets.texts().collect::<Vec<_>>();
+    let texts = |o: LaunchOptions| o.config.trusted_subnets.texts().collect::<Vec<_>>();
     assert_eq!(texts(options("")), [""; 0]);
     assert_eq!(texts(options("--trusted-subnets=")), [""; 0]);
     assert_eq!(
@@ -415,11 +416,14 @@ fn trusted_subnets_and_no_fastdp() {
          10.0.1.0/24,10.0.2.0/24."
     );
     let behind: Vec<String> = options("--peers-behind 172.17.0.2/32,fd00::1/64")
+        .config
         .peers_behind
         .texts()
         .collect();
     assert_eq!(behind, ["172.17.0.2/32", "fd00::/64"]);
-    assert!(refusal("--peers-behind 172.17.0.2").contains("172.17.0.2. Give --peers-behind as"));
+    assert!(
+        refusal("--peers-behind 172.17.0.2").contains("--peers-behind: invalid CIDR address: 172.17.0.2")
+    );
     for (text, variable, expected) in [
         ("", "", false),
         ("--no-fastdp", "", true),
@@ -502,7 +506,6 @@ fn an_invalid_value_in_the_file_is_reported_with_its_line() {
     let path = directory.path().join("config.toml");
     for mistake in [
         "name = 'zz'",
-        "peers-behind = 'lan'",
         "advertise-address = ['a b']",
         "peers = ['a:x']",
         "proxy-listen = ['what://x']",

@@ -66,24 +66,8 @@ pub fn lane_parameters(
     )
 }
 
-/// Limits after which keys are replaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KeyLifetime {
-    /// Time since the keys were agreed.
-    pub age: Duration,
-    /// Number of packets with one key.
-    pub packets: u64,
-}
-
-impl Default for KeyLifetime {
-    /// One hour, or 2^30 packets: a quarter of the range of the 32 bits that ESP transmits of a sequence number.
-    fn default() -> Self {
-        Self {
-            age: Duration::from_secs(3600),
-            packets: 1 << 30,
-        }
-    }
-}
+/// Number of packets after which a key is replaced: a quarter of the range of the 32 bits that ESP transmits of a sequence number.
+pub const MAX_PACKETS_PER_KEY: u64 = 1 << 30;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

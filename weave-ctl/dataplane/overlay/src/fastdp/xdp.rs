@@ -3,11 +3,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 use aya::programs::links::{FdLink, PinnedLink};
 use aya::programs::xdp::XdpLink;
 use aya::programs::{Xdp, XdpMode};
+pub use weave_config::XdpPolicy;
 use weave_linux::driver::driver;
 
 use super::loader::links_dir;
@@ -18,38 +18,6 @@ struct Setup {
     mode: XdpMode,
     /// Whether the program may relay frames.
     relays: bool,
-}
-
-/// XDP mode requested with `--xdp`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum XdpPolicy {
-    /// Native mode on drivers that benefit from it, else off.
-    #[default]
-    Auto,
-    /// Native mode: in the driver.
-    Native,
-    /// Generic mode: in the network stack. Slower, meant for tests.
-    Generic,
-    /// No XDP program.
-    Off,
-}
-
-/// Error: unknown XDP mode.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unknown XDP mode \"{0}\": use auto, native, generic or off")]
-pub struct UnknownMode(String);
-
-impl FromStr for XdpPolicy {
-    type Err = UnknownMode;
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Ok(match text {
-            "auto" => Self::Auto,
-            "native" => Self::Native,
-            "generic" => Self::Generic,
-            "off" => Self::Off,
-            _ => return Err(UnknownMode(text.to_owned())),
-        })
-    }
 }
 
 /// State of XDP on one interface.
@@ -238,12 +206,5 @@ mod tests {
                 relays: false
             })
         ));
-        assert!(
-            "fast"
-                .parse::<XdpPolicy>()
-                .unwrap_err()
-                .to_string()
-                .contains("auto, native, generic or off")
-        );
     }
 }

@@ -24,10 +24,10 @@ pub struct Flows {
 
 impl Flows {
     /// Opens the tables, and empties them if their size is to change.
-    pub(super) fn open(bpf_dir: &Path) -> Result<Self, MapsError> {
+    pub(super) fn open(bpf_dir: &Path, max_flows: u32) -> Result<Self, MapsError> {
         let map: Array<MapData, HostSettings> = open(bpf_dir, pins::HOST)?;
         let host = map.get(&0, 0).map_err(failed(pins::HOST))?;
-        let flow_sets = pins::flow_capacity().unwrap_or_default() / FLOW_WAYS as u32;
+        let flow_sets = max_flows / FLOW_WAYS as u32;
         let mut flows = Self {
             sets: open(bpf_dir, pins::TRACKED)?,
             map,

@@ -72,14 +72,14 @@ impl Enforcer {
     ///
     /// # Errors
     /// Fails if the kernel refuses. So do the other functions.
-    pub fn load(bpf_dir: &Path, host_nat: HostNat) -> anyhow::Result<Self> {
+    pub fn load(bpf_dir: &Path, host_nat: HostNat, max_flows: u32) -> anyhow::Result<Self> {
         Ok(Self {
             ebpf: loader::load_policy(bpf_dir, host_nat)?,
             bpf_dir: bpf_dir.to_owned(),
             banks: Banks::open(bpf_dir)?,
             sources: Table::open(bpf_dir, pins::SOURCES)?,
             counters: Counters::open(bpf_dir)?,
-            flows: Flows::open(bpf_dir)?,
+            flows: Flows::open(bpf_dir, max_flows)?,
             names: Names::open(bpf_dir)?,
             senders: Table::open(bpf_dir, pins::SENDERS)?,
             filters: BTreeSet::new(),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use aya::EbpfLoader;
 use aya::maps::{Array, MapData};
-use weave_common::policy::{DEFAULT_FLOWS, MAP_VERSION, Settings};
+use weave_common::policy::{MAP_VERSION, Settings};
 
 use crate::fastdp::maps;
 
@@ -46,23 +46,6 @@ pub fn flags(bpf_dir: &Path) -> u32 {
     let map = maps::open::<Array<MapData, Settings>>(bpf_dir, SETTINGS).ok();
     map.and_then(|map| map.get(&0, 0).ok())
         .map_or(0, |settings| settings.flags)
-}
-
-/// Error: the value of `WEAVE_POLICY_FLOWS` is out of range, or no number.
-#[derive(Debug, thiserror::Error)]
-#[error("invalid value {0:?} of WEAVE_POLICY_FLOWS: give a number from 16 to 4000000")]
-pub struct InvalidFlows(String);
-
-/// Returns the number of flows that are tracked for each container and direction: `WEAVE_POLICY_FLOWS`, or the default.
-///
-/// # Errors
-/// The text for an invalid value.
-pub fn flow_capacity() -> Result<u32, InvalidFlows> {
-    let Ok(text) = std::env::var("WEAVE_POLICY_FLOWS") else {
-        return Ok(DEFAULT_FLOWS);
-    };
-    let size = text.parse().ok().filter(|size| (16..=4_000_000).contains(size));
-    size.ok_or(InvalidFlows(text))
 }
 
 /// Makes a loader use the pinned maps, and pin those that it creates.

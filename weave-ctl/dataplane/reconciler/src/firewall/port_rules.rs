@@ -40,9 +40,9 @@ impl PortRules {
                 bridge: config.options.weave_bridge.clone(),
                 given: Vec::new(),
                 has_tenants: config.is_kubernetes,
-                behind: config.peers_behind.clone(),
+                behind: config.options.peers_behind.clone(),
                 encrypted: if config.is_encrypted {
-                    Encrypted::outside(config.trusted_subnets.clone())
+                    Encrypted::outside(config.options.trusted_subnets.clone())
                 } else {
                     None
                 },

@@ -8,7 +8,7 @@ use weave_api_types::policy::{DeniedPackets, PolicyUsage};
 use weave_api_types::v1::policy::{DenialList, DeniedConnection, DeniedEnd};
 use weave_common::ip_addr;
 use weave_common::policy::{Denial, Verdict};
-use weave_overlay::policy::{Enforcer, pins};
+use weave_overlay::policy::Enforcer;
 use weave_policy::Direction;
 use weave_policy::workload::{Port, has_ports, protocol_name};
 use weave_types::calendar;
@@ -88,7 +88,7 @@ impl Kernel {
             restricted: state.restricted().count(),
             rule_entries: state.tables.verdicts.len(),
             flows: flows.fullest(),
-            flow_capacity: pins::flow_capacity().unwrap_or_default(),
+            flow_capacity: state.max_flows,
             denied,
             blocked: blocked.collect(),
         }

@@ -41,7 +41,11 @@ impl Marks {
 
 /// Closes all ports until the first snapshot, if some have had rules whose maps are no longer pinned. New programs would
 /// otherwise find empty maps. Must precede the loading of any other program.
-pub(crate) async fn close_if_rules_are_lost(nl: &Netlink, bpf_dir: &Path) -> anyhow::Result<()> {
+pub(crate) async fn close_if_rules_are_lost(
+    nl: &Netlink,
+    bpf_dir: &Path,
+    max_flows: u32,
+) -> anyhow::Result<()> {
     if pins::is_enabled(bpf_dir) {
         return Ok(());
     }
@@ -54,7 +58,7 @@ pub(crate) async fn close_if_rules_are_lost(nl: &Netlink, bpf_dir: &Path) -> any
     );
     let flags = Settings::ENABLED | Settings::ONLY_LABELS | Settings::CLOSE_UNKNOWN;
     tokio::task::block_in_place(|| {
-        let mut enforcer = Enforcer::load(bpf_dir, HostNat::Off)?;
+        let mut enforcer = Enforcer::load(bpf_dir, HostNat::Off, max_flows)?;
         enforcer.set_rules(&World::default(), &Tables::default(), flags)
     })
 }
