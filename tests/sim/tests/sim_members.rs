@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::json;
 use weave_membership::members::Members;
 use weave_names::authority::{Authority, Refusal};
-use weave_names::entry::{Id, Scope};
+use weave_names::entry::{Id, NameScope};
 use weave_networks::Request;
 use weave_sim::{ClientRequest, Daemon, World, name};
 use weave_types::address::Cidr;
@@ -148,7 +148,7 @@ fn a_name_outside_the_domain_does_not_count() {
     let (own, _) = world.ledger.addresses_owned_at(1).next().unwrap();
     let check = |hostname| {
         let id = Id::new(
-            &Scope::Plain.mark("c"),
+            &NameScope::Plain.mark("c"),
             name(1),
             Ipv4Addr::from(own).into(),
             hostname,

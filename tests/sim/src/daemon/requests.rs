@@ -188,7 +188,7 @@ impl World<Daemon> {
             }
             (ClientRequest::Name { name, exists }, Ok(_)) => {
                 let key = weave_node::names::key(
-                    &weave_names::entry::Scope::Plain.mark(NAME_OWNER),
+                    &weave_names::entry::NameScope::Plain.mark(NAME_OWNER),
                     address(node).ip(),
                     &format!("{name}.{DOMAIN}"),
                 );

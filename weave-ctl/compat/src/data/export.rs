@@ -191,7 +191,7 @@ pub async fn forget_outdated(
     }
     let names = store.load_prefixed::<serde_json::Value>(weave_node::names::PREFIX)?;
     let names = names.into_keys().filter(|name| {
-        let (name, _) = weave_names::entry::Scope::split(name);
+        let (name, _) = weave_names::entry::NameScope::split(name);
         let mut owners = stored.attached.keys();
         !owners.any(|owner| name.ends_with(&format!(" {owner}")))
     });

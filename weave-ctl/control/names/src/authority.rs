@@ -12,7 +12,7 @@ use weave_types::allowed::AllowedAddresses;
 use weave_types::hostname::strip_domain;
 use weave_types::name::PeerName;
 
-use crate::entry::{Id, Scope};
+use crate::entry::{Id, NameScope};
 
 /// Namespace of containers without a project.
 const DEFAULT_PROJECT: &str = "default";
@@ -90,7 +90,7 @@ impl Authority {
         let host = self.members.get(id.origin()).ok_or(Refusal::Never)?;
         let scope = id.scope();
         // Such entries would be answered to every project.
-        if scope == Scope::WeaveNet {
+        if scope == NameScope::WeaveNet {
             return Err(Refusal::Never);
         }
         let Some(head) = strip_domain(id.lower(), domain) else {

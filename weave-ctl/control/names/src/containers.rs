@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use weave_mesh::reconcile::hash;
 
-use crate::entry::Scope;
+use crate::entry::NameScope;
 use crate::search::SearchList;
 use crate::zone::wire;
 
@@ -40,7 +40,7 @@ impl Asker {
 pub struct Container {
     /// ID that all descriptions of one container share; empty if it is unknown.
     pub id: String,
-    pub scope: Scope,
+    pub scope: NameScope,
     /// Addresses of the interface.
     pub attached: Vec<IpAddr>,
     /// Docker networks.

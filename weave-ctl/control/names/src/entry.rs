@@ -26,7 +26,7 @@ const SCOPE_MARK: &str = "#ns=";
 
 /// Group of containers that share their short names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scope {
+pub enum NameScope {
     /// Containers without a project, and addresses without a container.
     #[default]
     Plain,
@@ -36,7 +36,7 @@ pub enum Scope {
     WeaveNet,
 }
 
-impl Scope {
+impl NameScope {
     /// Returns the scope of a namespace of network policy.
     #[must_use]
     pub fn of(namespace: &str) -> Self {
@@ -84,7 +84,7 @@ pub enum Readiness {
     Unready,
 }
 
-/// Properties of an entry whose text follows the result of [`Scope::mark`], so that a name never arrives without them.
+/// Properties of an entry whose text follows the result of [`NameScope::mark`], so that a name never arrives without them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tags {
     /// Network of the address; `None` for the default network.
@@ -130,7 +130,7 @@ impl Tags {
 
     /// Returns the container ID in messages.
     #[must_use]
-    pub fn mark(&self, container: &str, scope: &Scope) -> String {
+    pub fn mark(&self, container: &str, scope: &NameScope) -> String {
         format!("{}{self}", scope.mark(container))
     }
 }
@@ -163,7 +163,7 @@ pub struct Id {
     /// Hostname in lower case.
     lower: Arc<str>,
     origin: PeerName,
-    /// Container ID, see [`Scope::mark`].
+    /// Container ID, see [`NameScope::mark`].
     container: String,
     addr: IpAddr,
     hostname: Arc<str>,
@@ -271,7 +271,7 @@ impl Id {
             .map_or(&self.container, |(id, _)| id)
     }
 
-    /// Returns the container ID as messages have it, see [`Scope::mark`].
+    /// Returns the container ID as messages have it, see [`NameScope::mark`].
     #[must_use]
     pub fn marked_container(&self) -> &str {
         &self.container
@@ -279,8 +279,8 @@ impl Id {
 
     /// Returns the scope in which the name is registered.
     #[must_use]
-    pub fn scope(&self) -> Scope {
-        Scope::split(&self.container).1
+    pub fn scope(&self) -> NameScope {
+        NameScope::split(&self.container).1
     }
 
     /// Returns the network and the other tags.

@@ -37,7 +37,7 @@ use self::retained::Retained;
 use self::signed::Signed;
 use self::withheld::Withheld;
 use super::authority::Authority;
-use super::entry::{Id, Readiness, Scope, State, Tags};
+use super::entry::{Id, NameScope, Readiness, State, Tags};
 
 /// Name of the mesh channel.
 pub const CHANNEL: &str = "nameserver";
@@ -302,7 +302,7 @@ impl Names {
         if Tags::of(marked)?.network.is_some() {
             return None;
         }
-        let (_, scope) = Scope::split(marked);
+        let (_, scope) = NameScope::split(marked);
         let head = strip_domain(hostname, &self.domain)?;
         let project = scope.project()?;
         let full = format!("{head}.{project}.{}", self.domain);
@@ -329,7 +329,7 @@ impl Names {
             return Ok(());
         };
         hostname.parse::<Hostname>()?;
-        let (owner, _) = Scope::split(container);
+        let (owner, _) = NameScope::split(container);
         // The entries of one name and container are adjacent, whatever their scope.
         let lowest = std::net::Ipv4Addr::UNSPECIFIED.into();
         let first = Id::new(owner, self.local_peer, lowest, &hostname);

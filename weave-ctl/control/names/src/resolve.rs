@@ -11,7 +11,7 @@ use weave_types::network::Network;
 
 use crate::authority::is_public_suffix;
 use crate::containers::{Asker, Link};
-use crate::entry::Scope;
+use crate::entry::NameScope;
 use crate::gaps::Gaps;
 use crate::view::{Kind, Place, View};
 use crate::zone::{Answer, MAX_NAME, Zone, wire};
@@ -105,12 +105,12 @@ fn text_of(mut head: &[u8]) -> String {
     labels.join(".")
 }
 
-fn is_project(suffix: &[u8], scope: &Scope) -> bool {
+fn is_project(suffix: &[u8], scope: &NameScope) -> bool {
     scope.project().is_some_and(|project| spells(suffix, project))
 }
 
 /// Returns `NAME` if a head is `NAME.PROJECT` for the project of this scope.
-fn without_project<'a>(head: &'a [u8], scope: &Scope) -> Option<&'a [u8]> {
+fn without_project<'a>(head: &'a [u8], scope: &NameScope) -> Option<&'a [u8]> {
     let found = splits(head)
         .into_iter()
         .find(|(_, suffix)| is_project(suffix, scope));
@@ -213,7 +213,7 @@ impl<'a> Search<'a> {
 
     /// Takes the answers of the first network that has a name. Links come before all names, and hide those of their
     /// network.
-    fn on_first(&mut self, head: &[u8], places: &[Place<'_>], scope: &Scope) -> bool {
+    fn on_first(&mut self, head: &[u8], places: &[Place<'_>], scope: &NameScope) -> bool {
         for place in places {
             // The last link counts, as in Docker. Compose lists those to local replicas before that to the service.
             if let Some(link) = place.links.iter().rfind(|link| spells(head, &link.alias))
@@ -231,7 +231,7 @@ impl<'a> Search<'a> {
         false
     }
 
-    fn through(&mut self, link: &Link, place: &Place<'_>, scope: &Scope) -> bool {
+    fn through(&mut self, link: &Link, place: &Place<'_>, scope: &NameScope) -> bool {
         let target = wire(&link.target.to_ascii_lowercase()).unwrap_or_default();
         let Some((_, target)) = target.split_last() else {
             return false;
@@ -248,7 +248,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn on(&mut self, head: &[u8], place: &Place<'_>, scope: &Scope) -> bool {
+    fn on(&mut self, head: &[u8], place: &Place<'_>, scope: &NameScope) -> bool {
         match place.kind {
             Kind::Named(network) => self.take(head, |one| one.is_on(network)),
             Kind::Default => self.on_default(head, scope),
@@ -262,7 +262,7 @@ impl<'a> Search<'a> {
     }
 
     /// Takes the answers of one scope on the default network, and those of Weave Net's hosts.
-    fn on_default(&mut self, head: &[u8], own: &Scope) -> bool {
+    fn on_default(&mut self, head: &[u8], own: &NameScope) -> bool {
         if self.wanted.is_outside() && !self.wanted.beside_docker {
             return false;
         }
@@ -273,9 +273,9 @@ impl<'a> Search<'a> {
         let all = self.entries(head).iter().filter(is_candidate);
         let named = all.clone().find(|one| is_full_name(one));
         let chosen = named.or_else(|| all.clone().find(|one| one.scope == *own));
-        let chosen = chosen.map_or(&Scope::Plain, |one| &one.scope);
+        let chosen = chosen.map_or(&NameScope::Plain, |one| &one.scope);
         for one in all {
-            if one.scope == *chosen || one.scope == Scope::WeaveNet {
+            if one.scope == *chosen || one.scope == NameScope::WeaveNet {
                 self.found.push(one.clone());
             } else if one.local && self.wanted.beside_docker {
                 self.is_foreign = true;
@@ -283,7 +283,7 @@ impl<'a> Search<'a> {
         }
         // Weave Net's hosts know the asker's own service only by its short name.
         if is_inside && let Some(short) = without_project(head, own) {
-            return self.take(short, |one| one.scope == Scope::WeaveNet);
+            return self.take(short, |one| one.scope == NameScope::WeaveNet);
         }
         !self.found.is_empty()
     }
@@ -291,7 +291,7 @@ impl<'a> Search<'a> {
     /// Tries the default network, then `NAME.NETWORK` and `NAME.PROJECT`, then a short name with only one meaning.
     fn for_host(&mut self) -> bool {
         let head = self.wanted.head;
-        if self.on_default(head, &Scope::Plain) {
+        if self.on_default(head, &NameScope::Plain) {
             return true;
         }
         // The host belongs to no project, so only a name with several meanings is foreign to it.

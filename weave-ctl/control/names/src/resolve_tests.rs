@@ -27,12 +27,12 @@ fn add(zone: &mut Zone, name: &str, end: &str, project: &str, tagged: &str) {
     let name = format!("{name}.weave.local.");
     let mut all = zone.answers(&wire(&name).unwrap()).to_vec();
     all.push(Answer {
-        scope: Scope::of(project),
+        scope: NameScope::of(project),
         tags: tags(tagged),
         ..Answer::of_docker(ip(end))
     });
     zone.set(&name, all);
-    zone.set_reverse(ip(end), Some((&name, Scope::of(project), tags(tagged))));
+    zone.set_reverse(ip(end), Some((&name, NameScope::of(project), tags(tagged))));
 }
 
 fn zone() -> Zone {
@@ -70,7 +70,7 @@ fn zone() -> Zone {
             nameservers: Vec::new(),
             search: None,
             id: id.to_owned(),
-            scope: Scope::of("shop"),
+            scope: NameScope::of("shop"),
             attached: vec![ip(end)],
             networks: Vec::new(),
         };
@@ -212,7 +212,7 @@ fn a_link_to_a_service_leads_to_no_other_container_with_its_name() {
     };
     let described = Container {
         id: "b".to_owned(),
-        scope: Scope::of("shop"),
+        scope: NameScope::of("shop"),
         networks: vec![back],
         ..Container::default()
     };

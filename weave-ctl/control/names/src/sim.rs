@@ -293,7 +293,7 @@ impl World {
         let name = NAMES[self.rng.random_range(0..NAMES.len())];
         let by_name = self.rng.random_bool(0.5);
         let filter = Filter {
-            container: Some(crate::entry::Scope::split(container).0.to_owned()),
+            container: Some(crate::entry::NameScope::split(container).0.to_owned()),
             name: by_name.then(|| format!("{name}.weave.local")),
             addr: None,
         };

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use weave_types::network::{DEFAULT, Network};
 
 use crate::containers::{Asker, Link, Membership};
-use crate::entry::Scope;
+use crate::entry::NameScope;
 use crate::resolve::Outcome;
 use crate::zone::Zone;
 
@@ -75,7 +75,7 @@ fn network_at(zone: &Zone, address: IpAddr) -> Option<&Network> {
 
 /// Project and networks of an asker.
 pub(crate) struct View<'a> {
-    pub(crate) scope: &'a Scope,
+    pub(crate) scope: &'a NameScope,
     pub(crate) places: Vec<Place<'a>>,
 }
 
@@ -83,7 +83,7 @@ impl<'a> View<'a> {
     /// Describes an asker. One without an interface of weave counts as being on the default network.
     pub(crate) fn of(zone: &'a Zone, asker: Asker) -> Self {
         let mut view = Self {
-            scope: &Scope::Plain,
+            scope: &NameScope::Plain,
             places: Vec::new(),
         };
         if let Some(container) = zone.containers.find(asker) {
@@ -97,7 +97,7 @@ impl<'a> View<'a> {
         } else if let Asker::Address(address) = asker {
             let entry = zone.reverse(address);
             let told = entry.and_then(|entry| entry.tags.network.as_deref());
-            view.scope = entry.map_or(&Scope::Plain, |entry| &entry.scope);
+            view.scope = entry.map_or(&NameScope::Plain, |entry| &entry.scope);
             view.join(network_at(zone, address).or(told));
         }
         if view.places.iter().all(|place| place.kind == Kind::Docker) {

@@ -12,7 +12,7 @@ use weave_types::name::PeerName;
 use weave_types::network::Networks;
 
 use crate::containers::Containers;
-use crate::entry::{Scope, Tags};
+use crate::entry::{NameScope, Tags};
 use crate::gaps::Gaps;
 use crate::resolve::{Outcome, Wanted};
 
@@ -32,7 +32,7 @@ pub struct Answer {
     pub local: bool,
     /// True if a route leads to the origin; always true for this host.
     pub reachable: bool,
-    pub scope: Scope,
+    pub scope: NameScope,
     pub tags: Tags,
 }
 
@@ -45,7 +45,7 @@ impl Answer {
             origin: PeerName::MIN,
             local: true,
             reachable: true,
-            scope: Scope::Plain,
+            scope: NameScope::Plain,
             tags: Tags::default(),
         };
         match address {
@@ -73,7 +73,7 @@ pub struct Ambiguous;
 pub(crate) struct ReverseEntry {
     /// Name in wire format, in its original letter case.
     pub(crate) name: Box<[u8]>,
-    pub(crate) scope: Scope,
+    pub(crate) scope: NameScope,
     pub(crate) tags: Tags,
 }
 
@@ -121,7 +121,7 @@ impl Zone {
 
     /// Sets the name of an address: hostname, scope and tags of its first live entry, in its original letter case. `None` or an
     /// invalid name removes it.
-    pub fn set_reverse(&mut self, addr: IpAddr, entry: Option<(&str, Scope, Tags)>) {
+    pub fn set_reverse(&mut self, addr: IpAddr, entry: Option<(&str, NameScope, Tags)>) {
         if let Some((hostname, scope, tags)) = entry
             && let Some(name) = wire(hostname)
         {
@@ -247,7 +247,7 @@ mod tests {
             origin: PeerName::from_u64(1).unwrap(),
             local: true,
             reachable: true,
-            scope: Scope::Plain,
+            scope: NameScope::Plain,
             tags: Tags::default(),
         }
     }
@@ -286,9 +286,10 @@ mod tests {
         shared
             .write()
             .set("Seven.weave.local.", vec![answer(2), answer(1)]);
-        shared
-            .write()
-            .set_reverse(one, Some(("Seven.weave.local.", Scope::Plain, Tags::default())));
+        shared.write().set_reverse(
+            one,
+            Some(("Seven.weave.local.", NameScope::Plain, Tags::default())),
+        );
         shared.write().set("a..b", vec![answer(1)]);
         let zone = shared.read();
         assert_eq!(zone.answers(&key), [answer(1), answer(2)]);

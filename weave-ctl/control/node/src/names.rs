@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde_json::Value;
 use weave_membership::members::Members;
 use weave_mesh::channel::ChannelContext;
-use weave_names::entry::{Id, Readiness, Scope, Tags};
+use weave_names::entry::{Id, NameScope, Readiness, Tags};
 use weave_names::gaps::Gaps;
 use weave_names::names::{ChangedAnswers, Filter, Names};
 use weave_names::zone::{Answer, Zone};
@@ -142,9 +142,9 @@ impl NameTable {
                 continue;
             };
             // Weave Net has saved no scope. Runtimes tell it when their containers are looked at.
-            let (owner, scope) = Scope::split(container);
+            let (owner, scope) = NameScope::split(container);
             let marked = match scope {
-                Scope::WeaveNet => Scope::Plain.mark(owner),
+                NameScope::WeaveNet => NameScope::Plain.mark(owner),
                 _ => container.to_owned(),
             };
             if Tags::of(container).is_some_and(|tags| tags.is_unready) {
@@ -173,7 +173,7 @@ impl NameTable {
     pub(crate) fn add(
         &mut self,
         out: &mut dyn ChannelContext,
-        (owner, scope, mut tags): (&str, &Scope, Tags),
+        (owner, scope, mut tags): (&str, &NameScope, Tags),
         (addr, name): (IpAddr, &str),
         unless_removed: bool,
     ) -> Result<(), RequestError> {
@@ -193,7 +193,7 @@ impl NameTable {
     /// Returns whether the user has removed the name with this key, whatever its scope and tags were.
     fn is_removed(&self, unmarked: &str) -> bool {
         let next = self.removed.range(unmarked.to_owned()..).next();
-        next.is_some_and(|key| Scope::split(key).0 == unmarked)
+        next.is_some_and(|key| NameScope::split(key).0 == unmarked)
     }
 
     /// Returns the tags of a name at an address on `network`, which this container has.
@@ -254,7 +254,7 @@ impl NameTable {
         }
         self.unready.retain(|id| !has_ended(id));
         let is_obsolete =
-            |key: &String| decode(key).is_none_or(|(container, ..)| has_ended(Scope::split(container).0));
+            |key: &String| decode(key).is_none_or(|(container, ..)| has_ended(NameScope::split(container).0));
         self.unsaved
             .extend(self.removed.extract_if(.., is_obsolete).map(|key| (key, None)));
     }

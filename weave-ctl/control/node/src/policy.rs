@@ -30,7 +30,7 @@ use weave_ipam::operations::EXPOSE;
 use weave_membership::roster::Credentials;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
-use weave_names::entry::Scope;
+use weave_names::entry::NameScope;
 use weave_names::names::Names;
 use weave_policy::document::Document;
 use weave_policy::gossip::{PolicyChannel, Receipts};
@@ -504,7 +504,7 @@ impl Policy {
             given.extend(&endpoint.addresses);
         }
         for (id, state) in context.names.into_iter().flat_map(Names::names) {
-            let is_of_container = id.scope() == Scope::WeaveNet && id.container() != "weave:extern";
+            let is_of_container = id.scope() == NameScope::WeaveNet && id.container() != "weave:extern";
             if state.is_live() && (is_of_container || id.container() == EXPOSE) {
                 given.insert(id.ip());
             }

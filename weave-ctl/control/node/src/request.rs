@@ -15,7 +15,7 @@ use weave_ipam::operations::{ClaimOptions, IpamError, Preference};
 use weave_membership::nodes::{NodeIdentity, NodeList};
 use weave_mesh::crypto::Password;
 use weave_mesh::targets::ResolvedPeer;
-use weave_names::entry::{Id, Scope, State};
+use weave_names::entry::{Id, NameScope, State};
 use weave_names::names::Filter;
 use weave_policy::records::Endpoint;
 use weave_types::address::{Address, Cidr};
@@ -110,7 +110,7 @@ pub enum Request {
     AddName {
         owner: String,
         /// `None` for that of the container at the address.
-        scope: Option<Scope>,
+        scope: Option<NameScope>,
         addr: IpAddr,
         name: String,
         unless_removed: bool,

@@ -17,7 +17,7 @@ use super::cache::put_answer;
 use crate::shadowing::OutsideNames;
 use crate::wire::Transport;
 use weave_names::containers::{Asker, Container, Membership};
-use weave_names::entry::{Scope, Tags};
+use weave_names::entry::{NameScope, Tags};
 use weave_names::gaps::{Expected, Gaps};
 use weave_names::zone::{Answer, Zone};
 
@@ -33,7 +33,7 @@ fn answer_with(addr: [u8; 4]) -> Answer {
         addr: Some(addr.into()),
         ipv6: None,
         origin: PeerName::from_u64(1).unwrap(),
-        scope: Scope::Plain,
+        scope: NameScope::Plain,
         local: false,
         reachable: true,
         tags: Tags::default(),
@@ -60,7 +60,7 @@ fn zone() -> Zone {
     zone.set("a.sub.weave.local.", vec![answer_with([10, 32, 0, 8])]);
     zone.set_reverse(
         [10, 32, 0, 7].into(),
-        Some(("Seven.weave.local.", Scope::Plain, Tags::default())),
+        Some(("Seven.weave.local.", NameScope::Plain, Tags::default())),
     );
     let many = (0..50).map(|i| answer_with([10, 32, 1, i])).collect();
     zone.set("many.weave.local.", many);
@@ -103,7 +103,7 @@ fn ipv6_addresses_of_names() {
     zone.set("six.weave.local.", vec![given]);
     zone.set_reverse(
         "fd00:1::5".parse().unwrap(),
-        Some(("Six.weave.local.", Scope::Plain, Tags::default())),
+        Some(("Six.weave.local.", NameScope::Plain, Tags::default())),
     );
     let mut out = Vec::new();
     let mut resolve = |name: &str, kind| {
@@ -194,9 +194,9 @@ fn each_asker_gets_the_names_of_one_scope() {
             let (scope, last) = entry.split_once(' ').unwrap();
             Answer {
                 scope: if scope == "old" {
-                    Scope::WeaveNet
+                    NameScope::WeaveNet
                 } else {
-                    Scope::of(scope.trim_end_matches('!'))
+                    NameScope::of(scope.trim_end_matches('!'))
                 },
                 local: scope.ends_with('!'),
                 ..answer_with([10, 32, 0, last.parse().unwrap()])
@@ -208,7 +208,7 @@ fn each_asker_gets_the_names_of_one_scope() {
         );
     }
     let member = |project: &str, network: &str, name: &str, last: u8| Container {
-        scope: Scope::of(project),
+        scope: NameScope::of(project),
         networks: vec![Membership {
             network: network.to_owned(),
             names: vec![name.to_owned()],
@@ -475,7 +475,7 @@ fn local_addresses_come_first_in_random_order() {
     let mut named = Zone::default();
     let address = [10, 32, 0, 9].into();
     named.set("x.weave.local.", all.iter().map(on_network).collect());
-    named.set_reverse(address, Some(("client.weave.local.", Scope::Plain, tags)));
+    named.set_reverse(address, Some(("client.weave.local.", NameScope::Plain, tags)));
     let asker = Asker::Address(address);
     let firsts = BTreeSet::from_iter((0..200).map(|_| resolve(&named, Client { asker, ..UDP })[0]));
     assert_eq!(firsts.len(), 6, "no replica is preferred on a named network");

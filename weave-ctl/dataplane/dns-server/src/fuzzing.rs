@@ -13,7 +13,7 @@ use crate::cache::{Cache, put_answer, put_key};
 use crate::shadowing::OutsideNames;
 use crate::wire::{Query, Transport};
 use weave_names::containers::Asker;
-use weave_names::entry::{Scope, Tags};
+use weave_names::entry::{NameScope, Tags};
 use weave_names::names::Names;
 use weave_names::zone::{Answer, Zone};
 
@@ -38,12 +38,12 @@ pub fn message(data: &[u8]) {
             local: true,
             reachable: true,
             tags: Tags::default(),
-            scope: Scope::of("shop"),
+            scope: NameScope::of("shop"),
         }],
     );
     zone.set_reverse(
         [10, 32, 0, 1].into(),
-        Some((NAME, Scope::of("shop"), Tags::default())),
+        Some((NAME, NameScope::of("shop"), Tags::default())),
     );
     for (local, access) in [
         (local.clone().beside_docker(), Access::Full),

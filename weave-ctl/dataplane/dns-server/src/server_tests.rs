@@ -17,7 +17,7 @@ use weave_types::name::PeerName;
 use super::answer::LocalDomain;
 use super::counters::Counts;
 use super::server::{Config, Listen, Server};
-use weave_names::entry::{Scope, Tags};
+use weave_names::entry::{NameScope, Tags};
 use weave_names::zone::{Answer, SharedZone};
 
 /// Limit for every wait, far above the normal duration.
@@ -36,7 +36,7 @@ fn zone() -> SharedZone {
         addr: Some(addr.into()),
         ipv6: None,
         origin: PeerName::from_u64(1).unwrap(),
-        scope: Scope::Plain,
+        scope: NameScope::Plain,
         local: true,
         reachable: true,
         tags: Tags::default(),

@@ -12,7 +12,7 @@ use weave_ipam::adopt::Adopted;
 use weave_ipam::operations::{ClaimOptions, Preference};
 use weave_membership::roster::{Fingerprint, PublicKey, SecretKey};
 use weave_mesh::crypto::Password;
-use weave_names::entry::{Id, Scope, State};
+use weave_names::entry::{Id, NameScope, State};
 use weave_names::names::Filter;
 use weave_node::policy::{Labelling, PolicyRequest, PolicyView};
 use weave_node::{Detail, NodeReport, Request, RequestError, Targets, TrustRequest};
@@ -303,7 +303,7 @@ impl NodeHandle {
     /// If the name is refused, or the disk fails.
     pub async fn add_name(
         &self,
-        (owner, scope): (&str, Option<&Scope>),
+        (owner, scope): (&str, Option<&NameScope>),
         addr: IpAddr,
         name: &str,
         if_removed: IfRemoved,

@@ -12,7 +12,7 @@ use weave_linux::bridge::is_port;
 use weave_linux::identity::Identity;
 use weave_linux::link::Link;
 use weave_linux::{NetError, container};
-use weave_names::entry::Scope;
+use weave_names::entry::NameScope;
 use weave_policy::records::Endpoint;
 use weave_policy::workload::{Labels, Workload};
 use weave_types::address::IpNetwork;
@@ -301,9 +301,11 @@ impl Record {
 
     /// Returns the scope of the container's names.
     #[must_use]
-    pub fn scope(&self) -> Scope {
+    pub fn scope(&self) -> NameScope {
         let labels = self.container.labels.as_ref();
-        labels.map_or_else(Scope::default, |labels| Scope::of(&labels.workload.namespace))
+        labels.map_or_else(NameScope::default, |labels| {
+            NameScope::of(&labels.workload.namespace)
+        })
     }
 
     /// Returns whether a link is the port of this record, and not a later one with its name.

@@ -10,7 +10,7 @@ use weave_ipam::{IfReachable, OwnerKind};
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::crypto::Password;
 use weave_mesh::summary::PeerSummary;
-use weave_names::entry::Scope;
+use weave_names::entry::NameScope;
 use weave_names::names::Filter;
 use weave_networks::{check_allocation, check_claim};
 use weave_types::address::{Address, Cidr};
@@ -197,7 +197,7 @@ impl Node {
                         return None;
                     }
                     let workload = self.gossip.parts.policy.ports().workload_at(addr);
-                    workload.map(|workload| Scope::of(&workload.namespace))
+                    workload.map(|workload| NameScope::of(&workload.namespace))
                 });
                 let scope = scope.unwrap_or_default();
                 let parts = &self.gossip.parts;

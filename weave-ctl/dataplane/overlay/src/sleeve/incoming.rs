@@ -17,7 +17,7 @@ use super::coalesce::{Coalescer, write_single};
 use super::frame_sender::{Delivery, FrameSender, is_for_group};
 use super::macs::{Mac, Macs, Spoofed};
 use super::outgoing::macs;
-use super::packet::{self, Kind, NAME_LEN, Record, SEALED_OVERHEAD};
+use super::packet::{self, FrameRecord, Kind, NAME_LEN, SEALED_OVERHEAD};
 use super::reassembly::{Content, Fragment, Reassembler};
 use super::seal::OpenError;
 use super::segment::Frames;
@@ -231,12 +231,12 @@ impl Incoming {
         connection: &Arc<Connection>,
         arrival: Arrival,
         trusted: bool,
-        record: Record<'_>,
+        record: FrameRecord<'_>,
         buffer: &[u8],
     ) {
         let context = &self.sender.context;
         let counters = &context.counters;
-        let Record { src, dst, frame } = record;
+        let FrameRecord { src, dst, frame } = record;
         let special = match packet::kind(frame) {
             Kind::Data => None,
             Kind::Special(special) => Some(special),

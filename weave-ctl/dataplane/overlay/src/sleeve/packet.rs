@@ -54,7 +54,7 @@ pub(crate) struct FrameTooLong(pub usize);
 
 /// Frame with source and destination peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Record<'a> {
+pub(crate) struct FrameRecord<'a> {
     /// Peer on whose host the frame was captured.
     pub(crate) src: PeerName,
     /// Peer that delivers the frame.
@@ -89,7 +89,7 @@ pub(crate) struct Records<'a> {
 }
 
 impl<'a> Iterator for Records<'a> {
-    type Item = Result<Record<'a>, DecodeError>;
+    type Item = Result<FrameRecord<'a>, DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
@@ -112,7 +112,7 @@ impl<'a> Iterator for Records<'a> {
             if let Some((src, dst)) = peers
                 && frame.len() >= ETH_LEN
             {
-                return Some(Ok(Record { src, dst, frame }));
+                return Some(Ok(FrameRecord { src, dst, frame }));
             }
         }
     }
@@ -231,7 +231,7 @@ mod tests {
         PeerName::from_u64(number).unwrap()
     }
 
-    fn decoded(bytes: &[u8]) -> Vec<Result<Record<'_>, DecodeError>> {
+    fn decoded(bytes: &[u8]) -> Vec<Result<FrameRecord<'_>, DecodeError>> {
         records(bytes).collect()
     }
 
@@ -279,7 +279,7 @@ mod tests {
         let a = name(1);
         let b = name(2);
         let frame = [7; 20];
-        let good = Record {
+        let good = FrameRecord {
             src: a,
             dst: b,
             frame: &frame,
