@@ -59,6 +59,7 @@ mod containers;
 pub mod delegations;
 mod duplicates;
 #[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod gossip;
 mod initial_sync;

@@ -22,6 +22,7 @@
 #![forbid(unsafe_code)]
 
 #[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod lease;
 pub mod members;

@@ -93,6 +93,7 @@ pub mod events;
 mod fan_out;
 mod flooding;
 #[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod gob;
 pub mod gossip;

@@ -3,8 +3,8 @@
 //! A generator in this process, such as that of `rand::random`, must never produce a secret: its state stays in memory, and
 //! gives away all its earlier output. A secret is kept on the heap, because each move of a value leaves a copy behind.
 
-use rand::rngs::SmallRng;
-use rand::{RngExt as _, SeedableRng as _};
+#[cfg(feature = "testing")]
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
 /// Upper bound of the stack that one cryptographic operation uses, in bytes.
@@ -18,11 +18,13 @@ pub enum SecretSource {
     /// The operating system, which is asked for each secret.
     System,
     /// Repeatable numbers, which protect nothing.
+    #[cfg(feature = "testing")]
     Simulated(SmallRng),
 }
 
 impl SecretSource {
     /// Returns a repeatable source for the simulator and for tests.
+    #[cfg(feature = "testing")]
     #[must_use]
     pub fn simulated(seed: u64) -> Self {
         Self::Simulated(SmallRng::seed_from_u64(seed))
@@ -32,6 +34,7 @@ impl SecretSource {
     pub fn bytes<const N: usize>(&mut self) -> [u8; N] {
         match self {
             Self::System => fresh(),
+            #[cfg(feature = "testing")]
             Self::Simulated(rng) => rng.random(),
         }
     }

@@ -54,6 +54,7 @@ mod exit_tests;
 pub mod explain;
 mod field;
 #[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 pub mod gossip;
 #[cfg(test)]

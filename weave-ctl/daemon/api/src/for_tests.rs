@@ -61,7 +61,7 @@ pub fn config() -> Config {
             inherited: BTreeMap::new(),
         },
         seed: 1,
-        secrets: weave_mesh::secrets::SecretSource::simulated(1),
+        secrets: weave_mesh::secrets::SecretSource::System,
     }
 }
 

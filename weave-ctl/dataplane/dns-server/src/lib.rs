@@ -42,6 +42,7 @@ pub mod dry_run;
 pub mod egress;
 pub mod fallback;
 #[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 mod held;
 pub mod host_fallback;

@@ -24,14 +24,14 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// Returns the mode to try first: TCX, unless `WEAVE_ATTACH=clsact` selects the older method. The
-    /// variable helps to find out whether TCX causes a problem.
+    /// Returns the mode to try first. Tests set `WEAVE_ATTACH=clsact` to run the method of old kernels on a new one.
     #[must_use]
-    pub(crate) fn from_env() -> Self {
-        match std::env::var("WEAVE_ATTACH") {
-            Ok(mode) if mode == "clsact" => Self::Clsact,
-            _ => Self::Tcx,
+    pub(crate) fn preferred() -> Self {
+        #[cfg(feature = "testing")]
+        if std::env::var("WEAVE_ATTACH").is_ok_and(|mode| mode == "clsact") {
+            return Self::Clsact;
         }
+        Self::Tcx
     }
 }
 

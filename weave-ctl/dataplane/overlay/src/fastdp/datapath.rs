@@ -122,7 +122,7 @@ impl Datapath {
             frame_log: None,
             allowed: Allowed::adopt(maps.allowed()),
             maps,
-            mode: Mode::from_env(),
+            mode: Mode::preferred(),
             xdp: wanted,
             config,
             ports: BTreeMap::new(),

@@ -51,6 +51,7 @@ mod fairness;
 pub(crate) mod fragment;
 mod frame_sender;
 #[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzzing;
 #[cfg(test)]
 mod golden_tests;

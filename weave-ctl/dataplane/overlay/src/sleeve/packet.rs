@@ -50,6 +50,7 @@ pub(crate) enum DecodeError {
 /// Error: the length of a frame does not fit into 16 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("frame of {0} bytes is too long")]
+#[cfg(any(test, feature = "testing"))]
 pub(crate) struct FrameTooLong(pub usize);
 
 /// Frame with source and destination peer.
@@ -129,6 +130,7 @@ pub(crate) fn record_header(src: PeerName, dst: PeerName, len: u16) -> [u8; RECO
 }
 
 /// Appends a record to an unencrypted packet. The caller is responsible for the packet's size.
+#[cfg(any(test, feature = "testing"))]
 pub(crate) fn append_record(
     packet: &mut Vec<u8>,
     src: PeerName,
