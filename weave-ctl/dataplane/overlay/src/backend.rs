@@ -8,9 +8,7 @@ use anyhow::Result;
 use weave_common::{NeighbourTraffic, NextHop};
 use weave_linux::Mac;
 
-use crate::fastdp::datapath::Datapath;
 use crate::forwarding::Tables;
-use crate::ovs::OpenVswitch;
 
 /// MAC address that the fast path has learnt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,19 +89,4 @@ pub trait Backend: Send + Sync {
     /// # Errors
     /// If the backend keeps them in a BPF map that cannot be read.
     fn verdicts(&self) -> Result<BTreeMap<&'static str, u64>>;
-
-    /// Returns the BPF programs, or the reason why there are none. With Open vSwitch they only validate sources and
-    /// enforce network policy.
-    ///
-    /// # Errors
-    /// If the BPF programs could not be loaded on this host.
-    fn programs(&self) -> Result<&Datapath, &str>;
-
-    /// Returns the BPF programs, if there are any.
-    fn programs_mut(&mut self) -> Option<&mut Datapath>;
-
-    /// Returns the back end if it is Open vSwitch.
-    fn open_vswitch(&self) -> Option<&OpenVswitch> {
-        None
-    }
 }

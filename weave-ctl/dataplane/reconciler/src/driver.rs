@@ -74,7 +74,7 @@ fn fast_path_meter(host: &Shared, overlays: &Overlays) -> anyhow::Result<Option<
     let Some(backend) = overlays.backend() else {
         return Ok(None);
     };
-    if let Some(open_vswitch) = backend.open_vswitch() {
+    if let Some(open_vswitch) = overlays.open_vswitch() {
         return Ok(Some(open_vswitch.meter()));
     }
     let meter = BpfMeter::open(&host.config.paths.bpf_dir, backend.next_hops()?.into_keys())?;

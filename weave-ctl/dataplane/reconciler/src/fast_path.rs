@@ -1,6 +1,8 @@
 //! Starts the fast path: chooses between BPF and Open vSwitch, removes what the other back end has left behind, and
 //! creates the network devices.
 
+use std::ops::{Deref, DerefMut};
+
 use anyhow::{Result, anyhow};
 use weave_api_types::fastdp::UNCHECKED;
 use weave_config::DatapathChoice;
@@ -23,7 +25,50 @@ use super::overlays::one_line;
 use crate::Config;
 
 /// Back end of the fast path, or the reason why this host has none.
-pub(crate) type FastPath = Result<Box<dyn Backend>, String>;
+pub(crate) type FastPath = Result<ActiveBackend, String>;
+
+/// The back end in use. It dereferences to what both have in common.
+pub(crate) enum ActiveBackend {
+    Bpf(Box<Datapath>),
+    Ovs(Box<OpenVswitch>),
+}
+
+impl ActiveBackend {
+    /// Returns the BPF programs, or the reason why there are none.
+    pub(crate) fn programs(&self) -> Result<&Datapath, &str> {
+        match self {
+            Self::Bpf(datapath) => Ok(datapath),
+            Self::Ovs(switch) => switch.programs(),
+        }
+    }
+
+    pub(crate) fn programs_mut(&mut self) -> Option<&mut Datapath> {
+        match self {
+            Self::Bpf(datapath) => Some(datapath),
+            Self::Ovs(switch) => switch.programs_mut(),
+        }
+    }
+}
+
+impl Deref for ActiveBackend {
+    type Target = dyn Backend;
+
+    fn deref(&self) -> &Self::Target {
+        match self {
+            Self::Bpf(datapath) => datapath.as_ref(),
+            Self::Ovs(switch) => switch.as_ref(),
+        }
+    }
+}
+
+impl DerefMut for ActiveBackend {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        match self {
+            Self::Bpf(datapath) => datapath.as_mut(),
+            Self::Ovs(switch) => switch.as_mut(),
+        }
+    }
+}
 
 /// Everything that is needed to start a back end.
 pub(super) struct Start<'a> {
@@ -88,23 +133,25 @@ impl Start<'_> {
         Err(why)
     }
 
-    async fn connect(&self, backend: &mut dyn Backend) -> Result<()> {
+    async fn connect(&self, backend: &mut ActiveBackend) -> Result<()> {
         let port = self.config.vxlan_port();
         receive_vxlan(backend, self.nl, self.bridge, self.config, port).await?;
         backend.set_short_id(self.short_id.get())
     }
 
-    async fn bpf(&self) -> Result<Box<dyn Backend>> {
-        let mut datapath = load_programs(self.config)?;
+    async fn bpf(&self) -> Result<ActiveBackend> {
+        let mut backend = ActiveBackend::Bpf(Box::new(load_programs(self.config)?));
         devices::remove(self.nl).await?;
-        self.connect(&mut datapath).await?;
-        datapath.set_copy_dscp(self.config.options.copy_dscp)?;
-        datapath.set_enabled(true)?;
-        Ok(Box::new(datapath))
+        self.connect(&mut backend).await?;
+        if let Some(datapath) = backend.programs_mut() {
+            datapath.set_copy_dscp(self.config.options.copy_dscp)?;
+            datapath.set_enabled(true)?;
+        }
+        Ok(backend)
     }
 
     /// Starts the Open vSwitch back end. `no_bpf` is the reason why BPF does not work, if that is known already.
-    async fn ovs(&self, no_bpf: Option<String>) -> Result<Box<dyn Backend>> {
+    async fn ovs(&self, no_bpf: Option<String>) -> Result<ActiveBackend> {
         let client = Client::open(DATAPATH)?;
         let adopts = self.nl.find_link(DATAPATH).await?.is_some();
         if !adopts {
@@ -117,8 +164,8 @@ impl Start<'_> {
         let node = self.node.clone();
         let on_heartbeat =
             Box::new(move |heartbeat| node.offer(Input::Path(PathInput::Heartbeat(heartbeat))));
-        let mut backend =
-            OpenVswitch::new(client, programs, &self.config.paths.run_dir, adopts, on_heartbeat)?;
+        let switch = OpenVswitch::new(client, programs, &self.config.paths.run_dir, adopts, on_heartbeat)?;
+        let mut backend = ActiveBackend::Ovs(Box::new(switch));
         self.connect(&mut backend).await?;
         // The devices for peers with other ports would keep sending flow misses to the earlier daemon.
         for link in self.nl.links().await? {
@@ -135,7 +182,7 @@ impl Start<'_> {
         if let Err(why) = backend.programs() {
             tracing::warn!(error = %why, "{UNCHECKED}");
         }
-        Ok(Box::new(backend))
+        Ok(backend)
     }
 
     /// Removes the BPF state of an earlier run, which would otherwise keep redirecting frames. Named networks stay apart.
@@ -194,16 +241,16 @@ pub(super) fn load_without_forwarding(config: &Config) -> Result<Datapath, Strin
 
 /// Creates the VXLAN device that receives on a UDP port, and adds it to the back end (wire.md 8.2).
 pub(super) async fn receive_vxlan(
-    backend: &mut dyn Backend,
+    backend: &mut ActiveBackend,
     nl: &Netlink,
     bridge: &Link,
     config: &Config,
     port: u16,
 ) -> Result<()> {
     let name = vxlan_name(port);
-    let link = match backend.open_vswitch() {
-        Some(_) => devices::ensure_vxlan(nl, &name, port, bridge).await?,
-        None => {
+    let link = match backend {
+        ActiveBackend::Ovs(_) => devices::ensure_vxlan(nl, &name, port, bridge).await?,
+        ActiveBackend::Bpf(_) => {
             let role = if port == config.vxlan_port() {
                 VxlanRole::Main
             } else {
@@ -218,13 +265,13 @@ pub(super) async fn receive_vxlan(
 /// Returns the first fault of a VXLAN device or of sleeve's TAP. `flags` are its expected flags as a bridge
 /// port, which Open vSwitch ignores. `links` are all devices of the host.
 pub(super) fn port_fault(
-    backend: Option<&dyn Backend>,
+    backend: Option<&ActiveBackend>,
     found: Option<&Link>,
     (bridge, flags): (&Link, PortFlags),
     links: &[Link],
 ) -> Option<&'static str> {
-    match backend.and_then(Backend::open_vswitch) {
-        Some(_) => devices::port_fault(found, bridge, links),
-        None => bridge_check::port_fault(found, bridge, Some(flags)),
+    match backend {
+        Some(ActiveBackend::Ovs(_)) => devices::port_fault(found, bridge, links),
+        Some(ActiveBackend::Bpf(_)) | None => bridge_check::port_fault(found, bridge, Some(flags)),
     }
 }

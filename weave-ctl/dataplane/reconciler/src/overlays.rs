@@ -13,7 +13,6 @@ use weave_linux::openvswitch::devices;
 use weave_linux::{Mac, NetError, Netlink, migration};
 use weave_node::Input;
 use weave_node_handle::NodeHandle;
-use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::attach::{self, Hook, Mode, PRIORITY};
 use weave_overlay::fastdp::datapath::{Datapath, Underlay, vxlan_name};
 use weave_overlay::fastdp::networks;
@@ -27,7 +26,7 @@ use weave_types::allowed::AllowedAddresses;
 use weave_types::name::ShortId;
 
 use crate::devices::bridge_config;
-use crate::fast_path::{FastPath, Start, load_without_forwarding, port_fault, receive_vxlan};
+use crate::fast_path::{ActiveBackend, FastPath, Start, load_without_forwarding, port_fault, receive_vxlan};
 use crate::handle::Shared;
 use crate::{Config, Repairs};
 
@@ -128,8 +127,8 @@ impl Overlays {
     }
 
     /// Returns the back end of the fast path, if there is one.
-    pub(crate) fn backend(&self) -> Option<&dyn Backend> {
-        Some(self.fastdp.as_ref().ok()?.as_ref())
+    pub(crate) fn backend(&self) -> Option<&ActiveBackend> {
+        self.fastdp.as_ref().ok()
     }
 
     /// Returns the threads of sleeve, if this host has them.
@@ -168,17 +167,20 @@ impl Overlays {
 
     /// Returns whether BPF programs forward the frames of containers.
     pub(crate) fn is_bpf(&self) -> bool {
-        self.fastdp.is_ok() && self.open_vswitch().is_none()
+        matches!(self.fastdp, Ok(ActiveBackend::Bpf(_)))
     }
 
     /// Returns the fast path if it is Open vSwitch.
     pub(crate) fn open_vswitch(&self) -> Option<&OpenVswitch> {
-        self.fastdp.as_ref().ok()?.open_vswitch()
+        match self.backend()? {
+            ActiveBackend::Ovs(switch) => Some(switch),
+            ActiveBackend::Bpf(_) => None,
+        }
     }
 
     /// Returns whether the interface with this index is a VXLAN device, the xfrm device or the TAP.
     pub(crate) fn has_device(&self, index: u32) -> bool {
-        let has_vxlan = |backend: &dyn Backend| backend.vxlans().values().any(|vxlan| *vxlan == index);
+        let has_vxlan = |backend: &ActiveBackend| backend.vxlans().values().any(|vxlan| *vxlan == index);
         self.backend().is_some_and(has_vxlan)
             || self.programs().and_then(Datapath::esp_device) == Some(index)
             || self.engine().is_some_and(|engine| engine.ifindex() == index)
@@ -255,7 +257,7 @@ impl Overlays {
             && !backend.vxlans().contains_key(&port)
         {
             let bridge = host.nl.link(&host.config.options.weave_bridge).await?;
-            receive_vxlan(backend.as_mut(), &host.nl, &bridge, &host.config, port).await?;
+            receive_vxlan(backend, &host.nl, &bridge, &host.config, port).await?;
         }
         Ok(())
     }
@@ -287,12 +289,12 @@ impl Overlays {
                 isolated: true,
                 flood: port == host.config.vxlan_port(),
             };
-            let Some(fault) = port_fault(Some(backend.as_ref()), found, (bridge, flags), links) else {
+            let Some(fault) = port_fault(Some(backend), found, (bridge, flags), links) else {
                 continue;
             };
             let result = async {
                 match found {
-                    Some(link) if backend.open_vswitch().is_some() => {
+                    Some(link) if matches!(backend, ActiveBackend::Ovs(_)) => {
                         devices::prepare_port(&host.nl, link).await?
                     }
                     Some(link) if link.master != Some(bridge.index) => {
@@ -300,7 +302,7 @@ impl Overlays {
                     }
                     _ => {}
                 }
-                receive_vxlan(backend.as_mut(), &host.nl, bridge, &host.config, port).await
+                receive_vxlan(backend, &host.nl, bridge, &host.config, port).await
             };
             repairs.add("overlay", format!("{} {fault}", vxlan_name(port)), result.await);
             was_broken = true;
@@ -413,8 +415,8 @@ async fn start_sleeve(
     node: NodeHandle,
 ) -> anyhow::Result<Sleeve> {
     let source = match fastdp {
-        Ok(backend) if backend.open_vswitch().is_some() => FrameSource::Ovs,
-        Ok(_) => FrameSource::Bpf,
+        Ok(ActiveBackend::Ovs(_)) => FrameSource::Ovs,
+        Ok(ActiveBackend::Bpf(_)) => FrameSource::Bpf,
         Err(_) => FrameSource::Bridge,
     };
     let workers = std::thread::available_parallelism()
@@ -453,7 +455,7 @@ async fn add_tap_port(
 ) -> anyhow::Result<()> {
     let tap = nl.link(TAP).await?;
     match fastdp {
-        Ok(backend) if backend.open_vswitch().is_some() => {
+        Ok(backend @ ActiveBackend::Ovs(_)) => {
             devices::prepare_port(nl, &tap).await?;
             return backend.set_sleeve(TAP, ifindex);
         }

@@ -12,7 +12,6 @@ use weave_linux::bridge::TAP;
 use weave_linux::mac_text;
 use weave_linux::openvswitch::devices::DATAPATH;
 use weave_node::{Detail, NodeReport, ReportedPath};
-use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::Datapath;
 use weave_overlay::{ovs, sleeve};
 use weave_paths::FASTDP;
@@ -22,6 +21,7 @@ use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
 
 use crate::Config;
+use crate::fast_path::ActiveBackend;
 use crate::overlays::Overlays;
 use crate::ports::Ports;
 use crate::routes::Routes;
@@ -46,8 +46,8 @@ pub(crate) fn complete(
         }
     }
     report.router.interface = match overlays.fastdp {
-        Ok(_) if overlays.open_vswitch().is_some() => format!("{DATAPATH} (via ODP)"),
-        Ok(_) => format!("{} (via BPF)", config.options.weave_bridge),
+        Ok(ActiveBackend::Ovs(_)) => format!("{DATAPATH} (via ODP)"),
+        Ok(ActiveBackend::Bpf(_)) => format!("{} (via BPF)", config.options.weave_bridge),
         Err(_) => format!("{TAP} (via TAP)"),
     };
     if node.detail == Detail::All {
@@ -65,8 +65,8 @@ pub(crate) fn complete(
         },
     });
     let fast = report.fast_datapath.get_or_insert_default();
-    let backend = overlays.fastdp.as_deref().map_err(|why| why.as_str());
-    match backend.and_then(Backend::programs) {
+    let backend = overlays.fastdp.as_ref().map_err(|why| why.as_str());
+    match backend.and_then(ActiveBackend::programs) {
         Ok(datapath) => add_programs(fast, datapath, now),
         Err(why) => {
             fast.program = Program {
@@ -97,7 +97,7 @@ pub(crate) fn complete(
         fast.next_hops = next_hops(backend, &underlays, &peers);
         fast.underlay = underlays.into_values().collect();
         fast.counters = counters.remove(FASTDP).unwrap_or_default();
-        fast.open_vswitch = backend.open_vswitch().map(open_vswitch);
+        fast.open_vswitch = overlays.open_vswitch().map(open_vswitch);
     }
     report
 }
@@ -281,7 +281,7 @@ fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
 }
 
 fn next_hops(
-    backend: &dyn Backend,
+    backend: &ActiveBackend,
     underlays: &BTreeMap<u32, Underlay>,
     peers: &Peers<'_>,
 ) -> Vec<weave_api_types::NextHop> {

@@ -17,7 +17,6 @@ use weave_mesh::core::Input as MeshInput;
 use weave_mesh::targets::Families;
 use weave_node::policy::{PolicyInput, PolicyOutput};
 use weave_node::{AddressUse, Input, NodeReport};
-use weave_overlay::backend::Backend;
 use weave_overlay::fastdp::datapath::{Datapath, DatapathError};
 use weave_overlay::fastdp::esp::GRACE;
 use weave_paths::{KernelCommand, NewPath, PathInput, Protection, SessionId};
@@ -563,7 +562,7 @@ impl Worker {
     /// `grace`: time for which a tunnel outlasts its last use.
     async fn check_tunnels(&mut self, grace: Duration) -> anyhow::Result<()> {
         // The next hops are read from the kernel, because the last update of them may have failed.
-        let hops = self.overlays.backend().map(Backend::next_hops);
+        let hops = self.overlays.backend().map(|backend| backend.next_hops());
         let hops = hops.transpose()?.unwrap_or_default();
         Ok(self.esp.check(&self.host, self.now(), &hops, grace).await?)
     }

@@ -897,14 +897,6 @@ impl Backend for Datapath {
         let values = self.maps.counters()?.values();
         Ok(Counters::NAMES.into_iter().zip(values).collect())
     }
-
-    fn programs(&self) -> Result<&Datapath, &str> {
-        Ok(self)
-    }
-
-    fn programs_mut(&mut self) -> Option<&mut Datapath> {
-        Some(self)
-    }
 }
 
 /// Returns the name of the VXLAN device for a UDP port.

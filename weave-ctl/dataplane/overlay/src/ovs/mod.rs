@@ -135,6 +135,19 @@ impl OpenVswitch {
             .and_then(|()| client.set_port(number, name, ifindex, self.queues[queue as usize]))
             .with_context(|| format!("cannot add {name} to the Open vSwitch datapath {DATAPATH}"))
     }
+
+    /// Returns the BPF programs, which only validate sources and enforce network policy here.
+    ///
+    /// # Errors
+    /// The reason why they could not be loaded on this host.
+    pub fn programs(&self) -> Result<&Datapath, &str> {
+        self.programs.as_ref().map_err(String::as_str)
+    }
+
+    /// Returns the BPF programs, if there are any.
+    pub fn programs_mut(&mut self) -> Option<&mut Datapath> {
+        self.programs.as_mut().ok()
+    }
 }
 
 impl Backend for OpenVswitch {
@@ -261,17 +274,5 @@ impl Backend for OpenVswitch {
             *verdicts.entry(name).or_default() += count;
         }
         Ok(verdicts)
-    }
-
-    fn programs(&self) -> Result<&Datapath, &str> {
-        self.programs.as_ref().map_err(String::as_str)
-    }
-
-    fn programs_mut(&mut self) -> Option<&mut Datapath> {
-        self.programs.as_mut().ok()
-    }
-
-    fn open_vswitch(&self) -> Option<&OpenVswitch> {
-        Some(self)
     }
 }
