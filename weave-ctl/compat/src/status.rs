@@ -263,7 +263,7 @@ fn policy_service(out: &mut String, policy: &weave_api_types::policy::Policy) {
 fn sleeve_service(out: &mut String, sleeve: &Sleeve, connections: &[Connection]) {
     service(out, "sleeve");
     line(out, "Status", sleeve.problem.as_deref().unwrap_or("ready"));
-    let carried = connections.iter().filter(|c| c.overlay() == Some("sleeve"));
+    let carried = connections.iter().filter(|c| c.is_on_sleeve());
     let carries = format!("{} of {} connections", carried.count(), connections.len());
     line(out, "Carries", &carries);
     total_line(out, "Drops", drops(&sleeve.counters));
@@ -420,7 +420,7 @@ fn connections_aligned(report: &Report) -> String {
         if let Some(remote) = &c.remote {
             let micros = remote.round_trip_micros.map(std::time::Duration::from_micros);
             last.extend(micros.map(|time| format!("rtt={}", units::latency(time))));
-            if let Some(traffic) = remote.traffic.get(&remote.overlay) {
+            if let Some(traffic) = remote.traffic.get(remote.overlay.as_str()) {
                 last.push(format!("in={}", units::bytes(traffic.bytes_in)));
                 last.push(format!("out={}", units::bytes(traffic.bytes_out)));
             }

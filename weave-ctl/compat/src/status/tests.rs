@@ -213,7 +213,7 @@ fn aligned_columns_are_as_wide_as_needed() {
     first.info = Connection::peer_info(None, "sleeve", "7a:00:00:00:00:03(a-much-longer-name)");
     second.remote = Some(Remote {
         round_trip_micros: Some(350),
-        overlay: "sleeve".to_owned(),
+        overlay: weave_api_types::OverlayInUse::Sleeve,
         traffic: [(
             "sleeve".to_owned(),
             Traffic {

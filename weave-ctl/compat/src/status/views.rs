@@ -126,7 +126,7 @@ fn fast_datapath(fastdp: &FastDatapath) -> Value {
 fn sleeve(sleeve: &Sleeve, connections: &[Connection]) -> Value {
     json!({
         "Status": sleeve.problem.as_deref().unwrap_or("ready"),
-        "Carries": connections.iter().filter(|c| c.overlay() == Some("sleeve")).count(),
+        "Carries": connections.iter().filter(|c| c.is_on_sleeve()).count(),
         "Drops": drops(&sleeve.counters).map(|(why, n)| (why.to_owned(), json!(n))).collect::<Map<_, _>>(),
     })
 }

@@ -11,7 +11,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use serde_json::{Value, json};
 use weave_api_types::network::{AffectedHost, NamedNetwork, NetworkState};
 use weave_api_types::v1::restore::RestoreProgress;
-use weave_api_types::{Attempt, Connection, FastDatapath, Process, Remote, Report, Router, State, Transport};
+use weave_api_types::{
+    Attempt, Connection, FastDatapath, OverlayInUse, Process, Remote, Report, Router, State, Transport,
+};
 use weave_ipam::allocator::CHANNEL;
 use weave_mesh::ConnId;
 use weave_mesh::channel_traffic::ChannelTraffic;
@@ -22,6 +24,7 @@ use weave_mesh::handshake::{CLASSIC, KEYS};
 use weave_mesh::status::{ConnectionStatus, Retry};
 use weave_names::authority::Authority;
 use weave_names::entry::{Id, State as NameState};
+use weave_paths::forwarding::Overlay;
 use weave_paths::sleeve::SLEEVE;
 use weave_paths::{FASTDP, PathStatus, Paths};
 use weave_types::address::IpNetwork;
@@ -324,7 +327,11 @@ impl Sources<'_> {
             mtu: path.remote_mtu,
             ipv6_prefix: path.ipv6_prefix,
             path_mtu: path.path_mtu,
-            overlay: path.overlay.map_or("none", |_| path.name).to_owned(),
+            overlay: match path.overlay {
+                Some(Overlay::Fastdp) => OverlayInUse::Fastdp,
+                Some(Overlay::Sleeve) => OverlayInUse::Sleeve,
+                None => OverlayInUse::None,
+            },
             overlay_seconds: self.time.now.saturating_sub(path.since).as_secs(),
             is_over_tcp: path.is_over_tcp,
             needs_daemon: path.needs_daemon,

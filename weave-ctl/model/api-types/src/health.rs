@@ -87,8 +87,8 @@ pub struct Remote {
     /// Prefix of the IPv6 addresses of the neighbour's containers; `None` for IPv4 only.
     #[serde(rename = "IPv6Prefix", default, skip_serializing_if = "Option::is_none")]
     pub ipv6_prefix: Option<String>,
-    /// Overlay in use: `fastdp`, `sleeve`, or `none` while no overlay works.
-    pub overlay: String,
+    /// Overlay in use.
+    pub overlay: OverlayInUse,
     /// Time since the last change of the overlay, in seconds.
     pub overlay_seconds: u64,
     /// Whether sleeve's frames go over TCP.
@@ -131,6 +131,31 @@ pub struct Repairs {
     /// Objects that cannot be repaired, with the reason. The daemon keeps trying.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
+}
+
+/// Overlay that carries the frames to a neighbour.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OverlayInUse {
+    /// The fast path, in the kernel.
+    Fastdp,
+    /// Sleeve, in userspace.
+    Sleeve,
+    /// No overlay works.
+    #[default]
+    None,
+}
+
+impl OverlayInUse {
+    /// Returns the name, as in JSON.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Fastdp => "fastdp",
+            Self::Sleeve => "sleeve",
+            Self::None => "none",
+        }
+    }
 }
 
 /// Packets that an overlay keeps dropping for one reason.

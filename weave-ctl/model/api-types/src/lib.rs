@@ -16,11 +16,12 @@ pub mod v1;
 pub mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddrV6;
 
 pub use fastdp::{FastDatapath, NextHop, Overlay, Program, Underlay, Xdp};
 pub use health::{
-    Attempt, ClockSkew, Collision, IpamConflict, LostAddress, Notice, Process, Remote, Repairs, RisingDrops,
-    Unallowed,
+    Attempt, ClockSkew, Collision, IpamConflict, LostAddress, Notice, OverlayInUse, Process, Remote, Repairs,
+    RisingDrops, Unallowed,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -423,6 +424,18 @@ impl Connection {
     #[must_use]
     pub fn overlay(&self) -> Option<&str> {
         self.attr("name")
+    }
+
+    /// Returns whether sleeve is in use, or is the only overlay that is tried.
+    #[must_use]
+    pub fn is_on_sleeve(&self) -> bool {
+        self.overlay() == Some(OverlayInUse::Sleeve.as_str())
+    }
+
+    /// Returns whether the peer's address is one of IPv6.
+    #[must_use]
+    pub fn is_over_ipv6(&self) -> bool {
+        self.address.parse::<SocketAddrV6>().is_ok()
     }
 
     /// Returns whether the frames of containers are encrypted.

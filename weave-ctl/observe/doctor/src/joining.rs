@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weave_api_types::{Connection, Report, State};
+use weave_api_types::{Connection, OverlayInUse, Report, State};
 use weave_types::connection::ErrorKind;
 use weave_types::fallback::Fallback;
 
@@ -161,15 +161,15 @@ fn unreached(connection: &Connection) -> Option<Finding> {
 fn may_become_faster(connection: &Connection) -> bool {
     let remote = connection.remote.as_ref();
     let reason = remote.and_then(|remote| remote.fallback.as_ref());
-    connection.overlay() == Some("sleeve") && reason.is_none_or(Fallback::is_initial)
+    connection.is_on_sleeve() && reason.is_none_or(Fallback::is_initial)
 }
 
 /// Returns the names of the neighbours by the path to them, and by the reason why it is not the fast one.
 fn paths<'a>(established: &[&'a Connection]) -> BTreeMap<(&'static str, Option<&'a Fallback>), Vec<String>> {
     let mut paths: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for remote in established.iter().filter_map(|one| one.remote.as_ref()) {
-        let path = match remote.overlay.as_str() {
-            "sleeve" => "sleeve (in userspace, slower)",
+        let path = match remote.overlay {
+            OverlayInUse::Sleeve => "sleeve (in userspace, slower)",
             _ => "fast path (in the kernel)",
         };
         let names = paths.entry((path, remote.fallback.as_ref())).or_default();

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_api_types::{MapFill, Report};
+use weave_api_types::{MapFill, OverlayInUse, Report};
 use weave_common::policy::MAX_COUNTED_RULES;
 use weave_common::{MAX_FLOOD_HOPS, MAX_MACS};
 use weave_names::names::{MAX_ENTRIES, MAX_PER_ORIGIN};
@@ -24,7 +24,9 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     };
     if let Some(fast) = report.fast_datapath.as_ref().filter(|fast| fast.is_available()) {
         // All neighbours on sleeve share one next hop.
-        let on_sleeve = view.remotes().filter(|remote| remote.overlay == "sleeve");
+        let on_sleeve = view
+            .remotes()
+            .filter(|remote| remote.overlay == OverlayInUse::Sleeve);
         let on_sleeve = BTreeSet::from_iter(on_sleeve.map(|remote| &remote.name));
         let trees = report.router.broadcast_routes.iter();
         let hops = trees.map(|tree| tree.via.iter().filter(|name| !on_sleeve.contains(name)).count());

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use weave_api_types::OverlayInUse;
 use weave_common::IPV6_MIN_MTU;
 use weave_linux::bridge::WEAVE_NET_MTU;
 
@@ -16,8 +17,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut different: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     let mut path_too_small: BTreeMap<(u32, u32), Vec<String>> = BTreeMap::new();
     for (connection, remote) in view.report.router.remotes() {
-        // IPv6 addresses are in brackets.
-        let overhead = if connection.address.starts_with('[') {
+        let overhead = if connection.is_over_ipv6() {
             weave_common::OVERHEAD_IPV6
         } else {
             weave_common::OVERHEAD
@@ -29,7 +29,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             different.entry(mtu).or_default().push(name.clone());
         }
         // Sleeve, the overlay in userspace, splits frames to fit the path, so a small path MTU does no harm there.
-        if remote.overlay != "sleeve"
+        if remote.overlay != OverlayInUse::Sleeve
             && let Some(mtu) = remote.path_mtu
             && ours + overhead > mtu
         {

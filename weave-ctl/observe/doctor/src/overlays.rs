@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_api_types::Remote;
 use weave_api_types::fastdp::{FastDatapath, UNCHECKED};
+use weave_api_types::{OverlayInUse, Remote};
 use weave_types::fallback::Fallback;
 
 use super::connections::allow_udp;
@@ -126,7 +126,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     for remote in view.remotes() {
         // TCP and relays have findings of their own.
         let is_direct_udp = !remote.is_over_tcp && remote.relay.is_none();
-        if remote.overlay == "sleeve" && is_direct_udp && remote.overlay_seconds >= MIN_AGE {
+        if remote.overlay == OverlayInUse::Sleeve && is_direct_udp && remote.overlay_seconds >= MIN_AGE {
             let reason = remote.fallback.as_ref().unwrap_or(&Fallback::Unknown);
             stuck.entry(reason).or_default().push(remote);
         }

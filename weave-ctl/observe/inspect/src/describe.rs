@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use weave_api_types::{Connection, Report, State};
+use weave_api_types::{Connection, OverlayInUse, Report, State};
 use weave_doctor::HostFacts;
 use weave_policy::workload::Workload;
 use weave_policy::world::World;
@@ -255,10 +255,10 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
     let remote = connection.remote.as_ref()?;
     let attrs = connection.attrs.as_ref()?;
     let text = |key: &str| Some(attrs.get(key)?.as_str()?.to_owned());
-    let path = match remote.overlay.as_str() {
+    let path = match remote.overlay {
         _ if connection.state != State::Established => PathKind::Down,
         _ if remote.relay.is_some() => PathKind::Relayed,
-        "sleeve" => PathKind::Sleeve,
+        OverlayInUse::Sleeve => PathKind::Sleeve,
         _ if connection.bypasses_stack() => PathKind::Bypass,
         _ => PathKind::Stack,
     };

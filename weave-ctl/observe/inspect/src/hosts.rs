@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::Serialize;
 use weave_api_types::hosts::Role;
-use weave_api_types::{Report, State};
+use weave_api_types::{OverlayInUse, Report, State};
 
 use crate::messages::{ClusterView, Silence};
 
@@ -154,9 +154,9 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
             .clone()
             .or_else(|| remote.fallback.as_ref().map(ToString::to_string));
         if connection.state == State::Established {
-            row.path = match remote.overlay.as_str() {
-                "sleeve" if remote.is_over_tcp => Path::SleeveOverTcp,
-                "sleeve" => Path::Sleeve,
+            row.path = match remote.overlay {
+                OverlayInUse::Sleeve if remote.is_over_tcp => Path::SleeveOverTcp,
+                OverlayInUse::Sleeve => Path::Sleeve,
                 _ => Path::Fastdp,
             };
         }
@@ -228,7 +228,7 @@ mod tests {
         }
         let remote = Remote {
             name: "b".to_owned(),
-            overlay: "sleeve".to_owned(),
+            overlay: OverlayInUse::Sleeve,
             round_trip_micros: Some(70),
             ..Remote::default()
         };

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use page::Page;
 use weave_api_types::network::count_by_state;
-use weave_api_types::{FastDatapath, Gossip, Ipam, Report, State};
+use weave_api_types::{FastDatapath, Gossip, Ipam, OverlayInUse, Report, State};
 use weave_types::path_table::PathHealth;
 
 const COUNTER: &str = "counter";
@@ -164,7 +164,9 @@ fn neighbours(page: &mut Page, report: &Report) {
 /// Connections that do not use the fast path, each with its reason.
 fn fallbacks(page: &mut Page, report: &Report) {
     let samples = report.router.connections.iter().filter_map(|c| {
-        let overlay = c.overlay().filter(|name| *name != "fastdp")?;
+        let overlay = c
+            .overlay()
+            .filter(|name| *name != OverlayInUse::Fastdp.as_str())?;
         let reason = c.attr("reason")?;
         let mut labels = vec![("address", c.address.as_str())];
         if let Some(remote) = &c.remote {
