@@ -49,7 +49,7 @@ pub struct OwnAddresses {
 }
 
 /// Returns the first `limit` different addresses.
-fn distinct(addresses: impl IntoIterator<Item = SocketAddr>, limit: usize) -> Vec<SocketAddr> {
+pub fn distinct(addresses: impl IntoIterator<Item = SocketAddr>, limit: usize) -> Vec<SocketAddr> {
     let mut list = Vec::new();
     for address in addresses {
         if list.len() < limit && !list.contains(&address) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use weave_membership::members::Members;
 use weave_membership::roster::Role;
+use weave_types::DEFAULT_NAMESPACE;
 use weave_types::address::IpNetwork;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::hostname::strip_domain;
@@ -14,8 +15,6 @@ use weave_types::name::PeerName;
 
 use crate::entry::{Id, NameScope};
 
-/// Namespace of containers without a project.
-const DEFAULT_PROJECT: &str = "default";
 /// Generic top-level domains that no project is likely to be named after. Newer ones, such as `shop`, are common project names.
 const TOP_LEVEL_DOMAINS: [&str; 13] = [
     "arpa", "biz", "com", "corp", "edu", "gov", "info", "int", "internal", "lan", "local", "net", "org",
@@ -100,7 +99,7 @@ impl Authority {
             }
             return Ok(());
         };
-        let project = scope.project().unwrap_or(DEFAULT_PROJECT);
+        let project = scope.project().unwrap_or(DEFAULT_NAMESPACE);
         if !host.may_run(project) {
             return Err(Refusal::Project(project.to_owned()));
         }

@@ -72,11 +72,11 @@ impl CandidateGatherer {
     /// Returns what this host tells a peer.
     pub(crate) fn candidates(&self) -> Candidates {
         let with_port = |ip| SocketAddr::new(ip, self.port);
-        let mut addresses = distinct(self.own().map(with_port), MAX_CANDIDATES - MAX_TRANSLATED);
+        let mut addresses = first_reachable(self.own().map(with_port), MAX_CANDIDATES - MAX_TRANSLATED);
         addresses.sort_by_key(|address| !is_private(address.ip()));
         // A router that has changed the port only because another of its hosts uses it may keep it for the next destination.
         let guesses = self.translated().map(|mapped| with_port(mapped.ip()));
-        addresses.extend(distinct(self.translated().chain(guesses), MAX_TRANSLATED));
+        addresses.extend(first_reachable(self.translated().chain(guesses), MAX_TRANSLATED));
         addresses.retain(|_| !self.is_hidden);
         Candidates {
             addresses,
@@ -102,17 +102,8 @@ impl CandidateGatherer {
 }
 
 /// Returns the first `limit` different addresses that another host could reach.
-fn distinct(addresses: impl Iterator<Item = SocketAddr>, limit: usize) -> Vec<SocketAddr> {
-    let mut found = Vec::new();
-    for address in addresses.filter(is_reachable) {
-        if found.len() == limit {
-            break;
-        }
-        if !found.contains(&address) {
-            found.push(address);
-        }
-    }
-    found
+fn first_reachable(addresses: impl Iterator<Item = SocketAddr>, limit: usize) -> Vec<SocketAddr> {
+    weave_mesh::candidates::distinct(addresses.filter(is_reachable), limit)
 }
 
 /// Returns whether an address can be that of one other host.

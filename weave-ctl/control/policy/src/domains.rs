@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use weave_common::policy::UDP;
+use weave_types::EMBEDDED_DNS;
 use weave_types::hostname::{Hostname, strip_domain};
 
 use crate::document::{Peer, Tier};
@@ -18,8 +19,6 @@ use crate::{Direction, PolicyError};
 
 /// Address at which Azure's machines reach their platform.
 const AZURE_PLATFORM: Ipv4Addr = Ipv4Addr::new(168, 63, 129, 16);
-/// Address at which a container on Docker's networks reaches WeaveDNS, inside its own namespace.
-pub const EMBEDDED_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// Domain name, or `*.` and a name for all names below that one (NPEP-133).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -8,12 +8,11 @@ use crate::{PolicyError, sandbox};
 use serde::{Deserialize, Serialize};
 use weave_common::policy::{ICMP, ICMPV6, SCTP, TCP, UDP, protocol_port};
 use weave_mesh::sanitize::printable;
+pub(crate) use weave_types::DEFAULT_NAMESPACE;
 
 /// Values by key.
 pub type Labels = BTreeMap<String, String>;
 
-/// Namespace of containers and documents that name none.
-pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 /// Label with the namespace of a container.
 pub const NAMESPACE_LABEL: &str = "weave.namespace";
 const COMPOSE_LABEL: &str = "com.docker.compose.project";

@@ -38,7 +38,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_UDP: usize = 65_535;
 
 /// Docker's DNS server inside containers on user-defined networks.
-pub const DOCKER_DNS: SocketAddrV4 = SocketAddrV4::new(weave_policy::domains::EMBEDDED_DNS, 53);
+pub const DOCKER_DNS: SocketAddrV4 = SocketAddrV4::new(weave_types::EMBEDDED_DNS, 53);
 /// Address of Weave's DNS server inside such containers. Its queries to Docker's server leave from this address too,
 /// which distinguishes them from queries of the container.
 pub const IN_CONTAINER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 12);

@@ -7,7 +7,7 @@
 //! The table has no owner, so it needs no daemon. The messages are built here because a container's start waits for them.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use weave_types::EMBEDDED_DNS;
 
 use crate::firewall::nft;
 use crate::nfnetlink::kernel::{self, EQUAL, META_FAMILY, NOT_EQUAL};
@@ -16,7 +16,6 @@ use crate::omissions::Function;
 use crate::{NetError, Netlink, Netns, namespaces, own_address, plugin_pair, secondary};
 
 const TABLE: &str = "weave-guard";
-const DOCKER_DNS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// Maximum number of interfaces in a rule. The kernel allows 128 expressions.
 const MAX_INTERFACES: usize = 100;
 
@@ -116,7 +115,7 @@ impl Guard {
                 meta(META_FAMILY),
                 compare(EQUAL, &[kernel::IPV4]),
                 load(kernel::NETWORK_HEADER, 16, 4),
-                compare(EQUAL, &DOCKER_DNS.octets()),
+                compare(EQUAL, &EMBEDDED_DNS.octets()),
             ]));
         }
         if self.closes_gateways {

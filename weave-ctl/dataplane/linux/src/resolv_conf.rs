@@ -8,6 +8,7 @@ use std::fmt::Write as _;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
+use weave_types::EMBEDDED_DNS;
 
 use super::container_file;
 
@@ -15,8 +16,6 @@ const BEGIN: &str = "# WeaveDNS - BEGIN (added by 'weave attach', removed by 'we
 const END: &str = "# WeaveDNS - END";
 /// Prefix that turns a replaced line into a comment.
 const REPLACED: &str = "#weave# ";
-/// Docker's embedded DNS server in containers on user-defined networks.
-const EMBEDDED: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 
 /// Result of [`add`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +41,7 @@ pub fn read(path: &Path) -> io::Result<String> {
 pub fn add(path: &Path, server: Ipv4Addr, domain: &str) -> io::Result<Addition> {
     let text = container_file::read(path)?;
     let before = without_weave_dns(&text);
-    if nameservers(&before).any(|server| server == EMBEDDED) {
+    if nameservers(&before).any(|server| server == EMBEDDED_DNS) {
         return Ok(Addition::Embedded);
     }
     change(path, &text, &with_weave_dns(&before, server, domain))?;

@@ -29,6 +29,10 @@ pub mod usable;
 
 /// Version of this program, as displayed and as sent to peers.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// Namespace, or project, of containers and policies that name none.
+pub const DEFAULT_NAMESPACE: &str = "default";
+/// Address of Docker's embedded DNS server, inside each container on a user-defined network.
+pub const EMBEDDED_DNS: std::net::Ipv4Addr = std::net::Ipv4Addr::new(127, 0, 0, 11);
 
 /// Returns the text of an error with all its causes.
 #[must_use]

@@ -227,7 +227,7 @@ impl Inspector {
         let own = hosts.iter_mut().map(|host| (&mut host.name, &host.peer));
         for (name, peer) in own.chain(silent.iter_mut().map(|host| (&mut host.name, &host.peer))) {
             if names.iter().filter(|other| *other == name).count() > 1 {
-                *name = format!("{name}({peer})");
+                *name = crate::resolve::with_peer(name, peer);
             }
         }
         for Host { name, containers, .. } in &mut hosts {

@@ -75,6 +75,11 @@ impl Container {
     }
 }
 
+/// Returns the name under which a host is listed if another has the same nickname.
+pub(crate) fn with_peer(nickname: &str, peer: &str) -> String {
+    format!("{nickname}({peer})")
+}
+
 impl ClusterView {
     fn without_domain<'a>(&self, text: &'a str) -> &'a str {
         strip_domain(text, &self.domain).unwrap_or(text.trim_end_matches('.'))
@@ -122,7 +127,7 @@ impl ClusterView {
         let nickname = text.strip_prefix("host:").unwrap_or(text);
         let sharing = self
             .names()
-            .filter(|(peer, name)| *name == format!("{nickname}({peer})"));
+            .filter(|(peer, name)| *name == with_peer(nickname, peer));
         let peers = Vec::from_iter(sharing.map(|(peer, _)| peer.to_owned()));
         if peers.is_empty() {
             Unresolved::Unknown
