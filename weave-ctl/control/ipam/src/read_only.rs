@@ -42,8 +42,7 @@ impl Allocator {
             ..Self::with_lifecycle(self.config.clone(), saved, at_start)
         };
         if let Some(members) = self.delegations.members() {
-            undone.bootstrap.paxos = None;
-            undone.delegations.set_members(Arc::clone(members));
+            undone.use_delegations(Arc::clone(members));
             undone.derive_ring();
         }
         undone.orphans.lost = take(&mut self.orphans.lost);

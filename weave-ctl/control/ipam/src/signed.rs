@@ -62,11 +62,16 @@ impl Allocator {
     /// Sets the members of a cluster in which only host keys count. Returns whether neighbours may have delegations that this
     /// host lacks now.
     pub fn set_members(&mut self, out: &mut dyn ChannelContext, members: Arc<Members>) -> bool {
-        self.bootstrap.paxos = None;
-        let is_incomplete = self.delegations.set_members(members);
+        let is_incomplete = self.use_delegations(members);
         self.follow_delegations(out);
         self.administer(out);
         is_incomplete
+    }
+
+    /// Ends any vote, and makes the delegations the only source of the ring. Returns the same as [`Self::set_members`].
+    pub(super) fn use_delegations(&mut self, members: Arc<Members>) -> bool {
+        self.bootstrap.paxos = None;
+        self.delegations.set_members(members)
     }
 
     /// Applies what has arrived on the channel of the delegations.

@@ -15,12 +15,14 @@ impl Allocator {
     /// Assigns all ranges of `from` to `to`, tells all peers, and returns the ranges.
     fn transfer(&mut self, out: &mut dyn ChannelContext, from: PeerName, to: PeerName) -> Vec<Range> {
         let ranges = self.ring.owned_ranges(from);
-        if ranges.is_empty() || self.has_host_keys() && !self.delegate(out, &ranges, from, to) {
-            return Vec::new();
+        if ranges.is_empty() {
+            return ranges;
         }
         if !self.has_host_keys() {
             self.ring.transfer(from, to);
             broadcast(out);
+        } else if !self.delegate(out, &ranges, from, to) {
+            return Vec::new();
         }
         ranges
     }

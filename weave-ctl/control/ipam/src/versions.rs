@@ -20,7 +20,6 @@ use weave_mesh::channel::ChannelContext;
 use weave_mesh::reconcile::wire::{Reader, WireError, Writer};
 use weave_mesh::reconcile::{Checksum, Reconcile, Version, Versions, hash, mix};
 use weave_mesh::sanitize::printable;
-use weave_types::address::Address;
 use weave_types::name::PeerName;
 
 use super::allocator::Allocator;
@@ -39,13 +38,6 @@ fn record_version(entry: &Entry) -> Version {
         number: entry.version.into(),
         tag: mix(entry.peer.as_u64() << 16 ^ u64::from(entry.free)) as u32,
     }
-}
-
-fn ring_versions(ring: &Ring) -> Versions {
-    ring.entries
-        .iter()
-        .map(|e| (e.token.into(), record_version(e)))
-        .collect()
 }
 
 /// Returns the keys whose versions differ.
@@ -91,11 +83,8 @@ impl Reconcile for Allocator {
     }
 
     fn versions(&self) -> Versions {
-        if self.has_host_keys() {
-            Versions::new()
-        } else {
-            ring_versions(&self.ring)
-        }
+        let entries = self.gossiped_entries().iter();
+        entries.map(|e| (e.token.into(), record_version(e))).collect()
     }
 
     fn checksum(&self) -> Checksum {
@@ -104,10 +93,9 @@ impl Reconcile for Allocator {
     }
 
     fn record_version(&self, key: u64) -> Option<Version> {
-        if self.has_host_keys() {
-            return None;
-        }
-        self.ring.entry(Address::try_from(key).ok()?).map(record_version)
+        let entries = self.gossiped_entries();
+        let index = entries.binary_search_by_key(&key, |e| e.token.into()).ok()?;
+        entries.get(index).map(record_version)
     }
 
     fn changed(&mut self) -> BTreeSet<u64> {
@@ -150,12 +138,12 @@ impl Reconcile for Allocator {
         if self.try_merge(out, &theirs).is_err() {
             return None;
         }
-        let before = ring_versions(&self.ring);
+        let before = self.versions();
         self.learn_nicknames(nicknames);
         self.on_ring(out, &theirs);
         self.gossip.initial_sync.mark_synchronised(from);
         self.finish();
-        let changed = changed_keys(&before, &ring_versions(&self.ring));
+        let changed = changed_keys(&before, &self.versions());
         for key in &changed {
             if let Some(version) = self.record_version(*key) {
                 self.gossip.announced.0.insert(*key, version);
@@ -303,7 +291,8 @@ mod tests {
             }
             let requester = rng.random_range(0..PEERS);
             let responder = rng.random_range(0..PEERS);
-            let has = ring_versions(&rings[requester]);
+            let entries = rings[requester].entries.iter();
+            let has = Versions::from_iter(entries.map(|e| (e.token.into(), record_version(e))));
             let reply = delta(&rings[responder], &has);
             let everything = rings[responder].clone();
             for _ in 0..later {
