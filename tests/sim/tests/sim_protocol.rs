@@ -1,6 +1,8 @@
 //! The recorded sample of the protocol between hosts (docs/reference/versions.md).
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use data_encoding::BASE64;
@@ -125,16 +127,100 @@ fn an_unknown_field_voids_only_a_record_that_gives_rights() {
     }
 }
 
+/// Channels whose records hosts store and gossip.
+const RECORD_CHANNELS: [&str; 5] = [
+    weave_networks::CHANNEL,
+    weave_node::multicast::CHANNEL,
+    weave_policy::gossip::CHANNEL,
+    weave_ipam::delegations::CHANNEL,
+    weave_node::trust::CHANNEL,
+];
+/// Channels of messages to single hosts.
+const MESSAGE_CHANNELS: [&str; 4] = ["weave-ask", "weave-paths", "weave-restore", "weave-takeover"];
+
+/// Adds a field of a later version to an object.
+fn later(mut object: Value) -> Value {
+    object["later"] = json!({"field": 1});
+    object
+}
+
+/// Has host 1 receive a line from host 0, as gossip or as a unicast. Returns what host 1 sends then.
+fn reaction(world: &mut World<Daemon>, channel: &str, to: Option<usize>, line: &str) -> String {
+    let envelope = Envelope {
+        channel: channel.to_owned(),
+        source: name(0),
+        payload: line.into(),
+    };
+    let message = match to.map(name) {
+        Some(to) => Message::Unicast {
+            to,
+            envelope,
+            raw: None,
+        },
+        None => Message::Gossip(envelope),
+    };
+    world.nodes[1].transcript = Some(Vec::new());
+    let conn = world.nodes[1].node().mesh().connection_to(name(0)).unwrap();
+    world.input(1, Input::Received { conn, message });
+    world.run(5);
+    let sent = world.nodes[1].transcript.take().unwrap().concat();
+    String::from_utf8_lossy(&sent).into_owned()
+}
+
+#[test]
+fn every_channel_is_tested_with_the_fields_of_later_versions() {
+    let world = cluster();
+    let counted = world.nodes[0].node().mesh().gossip_traffic();
+    let mut channels = BTreeSet::from_iter(counted.map(|(channel, _)| channel));
+    // Weave Net's channels have fixed formats, and the last name counts unknown channels.
+    channels.retain(|channel| !["topology", "IPallocation", "nameserver", "other"].contains(channel));
+    let tested = BTreeSet::from_iter(RECORD_CHANNELS.into_iter().chain(MESSAGE_CHANNELS));
+    assert_eq!(channels, tested);
+}
+
+#[test]
+fn every_channel_of_messages_tolerates_the_fields_of_later_versions() {
+    let mut world = World::with_members(1, (3, 0), 32);
+    world.run(30);
+    let address = world.start_container(1, "web");
+    let uid = world.nodes[0].node().mesh().own().unwrap().uid;
+    for channel in MESSAGE_CHANNELS {
+        let line = later(json!({})).to_string();
+        assert!(
+            reaction(&mut world, channel, Some(2), &line).contains(&line),
+            "{channel} is not relayed"
+        );
+
+        let mut answer = |message: Value| reaction(&mut world, channel, Some(1), &message.to_string());
+        let is_understood = match channel {
+            // The node only carries these. weave-inspect reads them, and has the test.
+            "weave-ask" => continue,
+            "weave-paths" => [
+                json!({"flight": later(json!({"attempt": Hex([1; 8]), "kind": "hello", "records": ""}))}),
+                json!({"probe": later(json!(weave_paths::sleeve::Probe::default()))}),
+                json!({"candidates": ["go", later(json!({"addresses": [], "nat": "none"}))]}),
+            ]
+            .into_iter()
+            .all(|message| serde_json::from_value::<weave_paths::message::Message>(message).is_ok()),
+            "weave-restore" => {
+                answer(later(json!({"kind": "ask", "uid": uid}))).contains(r#""kind":"answer""#)
+            }
+            "weave-takeover" => {
+                let duplicate = json!({"addresses": [[Ipv4Addr::from(address), "other"]]});
+                answer(json!({"InUse": later(duplicate)})).contains("InUse")
+            }
+            _ => panic!("add a case for {channel}"),
+        };
+        assert!(is_understood, "{channel}");
+    }
+}
+
 #[test]
 fn every_channel_of_json_records_relays_the_fields_of_later_versions() {
     let mut world = World::with_members(1, (4, 0), 32);
     world.run(30);
     let ours = world.nodes[0].saved_credentials().unwrap();
     let members = Members::new(ours.clone());
-    let later = |mut record: Value| {
-        record["later"] = json!({"field": 1});
-        record
-    };
     let of_host = |subject, record| host_records::encode(&later(record), subject, Some(&members));
     let signed = |purpose, record| ours.key.sign(purpose, &later(record));
     let (peer, version) = (name(0), 1_u64 << 60);
@@ -148,31 +234,16 @@ fn every_channel_of_json_records_relays_the_fields_of_later_versions() {
     let delegation =
         json!({"of": range, "kind": "delegation", "assignments": [[range.start + 9, 1, name(2), 7, null]]});
     let revocation = json!({"kind": "revoke", "key": revoked, "keeps": []});
-    for (channel, line) in [
-        (weave_networks::CHANNEL, of_host(Subject::Networks, networks)),
-        (
-            weave_node::multicast::CHANNEL,
-            of_host(Subject::Multicast, multicast),
-        ),
-        (weave_policy::gossip::CHANNEL, signed(Purpose::Policy, policy)),
-        (
-            weave_ipam::delegations::CHANNEL,
-            signed(Purpose::Addresses, delegation),
-        ),
-        (weave_node::trust::CHANNEL, signed(Purpose::Roster, revocation)),
-    ] {
-        world.nodes[1].transcript = Some(Vec::new());
-        let message = Message::Gossip(Envelope {
-            channel: channel.to_owned(),
-            source: peer,
-            payload: line.clone().into_bytes(),
-        });
-        let conn = world.nodes[1].node().mesh().connection_to(peer).unwrap();
-        world.input(1, Input::Received { conn, message });
-        world.run(5);
-        let mut sent = world.nodes[1].transcript.iter().flatten();
+    let lines: [String; RECORD_CHANNELS.len()] = [
+        of_host(Subject::Networks, networks),
+        of_host(Subject::Multicast, multicast),
+        signed(Purpose::Policy, policy),
+        signed(Purpose::Addresses, delegation),
+        signed(Purpose::Roster, revocation),
+    ];
+    for (channel, line) in RECORD_CHANNELS.into_iter().zip(lines) {
         assert!(
-            sent.any(|body| String::from_utf8_lossy(body).contains(&line)),
+            reaction(&mut world, channel, None, &line).contains(&line),
             "{channel}"
         );
     }

@@ -544,4 +544,14 @@ mod tests {
                 && host.gaps.len() == 1
         );
     }
+
+    #[test]
+    fn questions_and_answers_may_have_the_fields_of_later_versions() {
+        let question = json!({"question": [1, {"cluster_query": {"doctor": true, "later": 1}}]});
+        let question = serde_json::from_value(question);
+        assert!(matches!(question, Ok(Message::Question(1, Request::ClusterQuery(wanted))) if wanted.doctor));
+        let mut answer = json!(Host::default());
+        answer["later"] = json!(1);
+        assert!(serde_json::from_value::<Host>(answer).is_ok());
+    }
 }
