@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use weave_api_types::service::{ServiceStatus, TargetStatus};
+use weave_api_types::v1::services::ServiceKind;
 use weave_linux::service::rules::{Destination, Frontend};
 use weave_linux::service::{Kind, Listen, ListenScope, Protocol, Service};
 
@@ -132,7 +133,11 @@ impl Planner<'_> {
             Kind::Export | Kind::Route => "this host has no such address or interface at present",
         };
         let status = ServiceStatus {
-            kind: service.kind.name().to_owned(),
+            kind: match service.kind {
+                Kind::Export => ServiceKind::Export,
+                Kind::Import => ServiceKind::Import,
+                Kind::Route => ServiceKind::Route,
+            },
             listen: service.listen.to_string(),
             targets: self.describe_targets(&frontends),
             errors: Vec::from_iter(frontends.is_empty().then(|| no_address.to_owned())),

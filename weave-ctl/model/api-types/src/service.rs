@@ -7,6 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::v1::services::ServiceKind;
+
 /// Address of the bridge (control.md 7.4).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -34,11 +36,10 @@ impl HostAddress {
 }
 
 /// Exported, imported or routed port.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceStatus {
-    /// `export`, `import` or `route`.
-    pub kind: String,
+    pub kind: ServiceKind,
     /// Port as `weave service remove` accepts it.
     pub listen: String,
     /// One item for each address of each target, and one for each target without an address.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use weave_api_types::v1::services::ServiceKind;
 use weave_api_types::{Connection, OverlayInUse, Report, State};
 use weave_doctor::HostFacts;
 use weave_policy::workload::Workload;
@@ -61,7 +62,7 @@ pub(crate) fn host(report: &Report, world: &World) -> Host {
         exported: report
             .services
             .iter()
-            .filter(|one| one.kind == "export")
+            .filter(|one| one.kind == ServiceKind::Export)
             .flat_map(|one| &one.targets)
             .filter_map(|target| target.address)
             .collect(),

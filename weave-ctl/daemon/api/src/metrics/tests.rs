@@ -118,8 +118,11 @@ fn full() -> Report {
         affected: Vec::new(),
     });
     report.services.push(weave_api_types::service::ServiceStatus {
+        kind: weave_api_types::v1::services::ServiceKind::Export,
         listen: "eth0:80".to_owned(),
-        ..Default::default()
+        targets: Vec::new(),
+        errors: Vec::new(),
+        notes: Vec::new(),
     });
     let usage = &mut report.policy.get_or_insert_default().usage;
     usage

@@ -21,6 +21,16 @@ pub enum ServiceKind {
     Route,
 }
 
+impl fmt::Display for ServiceKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Export => "export",
+            Self::Import => "import",
+            Self::Route => "route",
+        })
+    }
+}
+
 /// Adds a service. The host needs an address with the purpose `service`.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
