@@ -1,5 +1,6 @@
 //! Text of `/status` and its subpages (cli.md 4.12), rendered from the report.
 
+mod connections;
 mod services;
 mod views;
 
@@ -8,8 +9,7 @@ use std::fmt::Write as _;
 use weave_api_types::fastdp::drops;
 use weave_api_types::password::PasswordChange;
 use weave_api_types::{
-    Connection, Dns, DnsEntry, FastDatapath, Ipam, Repairs, Report, Router, Sleeve, State, Transport,
-    VersionCheck,
+    Connection, Dns, DnsEntry, FastDatapath, Ipam, Repairs, Report, Router, Sleeve, State, VersionCheck,
 };
 use weave_types::units;
 
@@ -37,47 +37,6 @@ pub enum Page {
     Dns,
     /// `/status/ipam`
     Ipam,
-}
-
-/// Attributes of a connection that Weave Net does not have: conflict of the address rings, different password,
-/// relay or other address of the frames, reason for not using the fast path, and reason for a smaller MTU than this host's.
-const REASONS: [&str; 6] = [
-    "conflict",
-    "password",
-    "via",
-    "path-address",
-    "reason",
-    "mtu-limited",
-];
-
-impl Page {
-    /// All pages with their paths.
-    pub const ALL: [(&'static str, Page); 6] = [
-        ("/status", Page::Summary),
-        ("/status/targets", Page::Targets),
-        ("/status/connections", Page::Connections),
-        ("/status/peers", Page::Peers),
-        ("/status/dns", Page::Dns),
-        ("/status/ipam", Page::Ipam),
-    ];
-
-    /// Renders the page, or returns `None` for a disabled component.
-    #[must_use]
-    pub fn render(self, report: &Report, layout: Layout) -> Option<String> {
-        let connections_page = if layout == Layout::Aligned {
-            connections_aligned
-        } else {
-            connections
-        };
-        Some(match self {
-            Page::Summary => summary(report),
-            Page::Targets => targets(&report.router, layout),
-            Page::Connections => connections_page(report),
-            Page::Peers => peers(report, layout),
-            Page::Dns => dns(report.dns.as_ref()?, &report.router, layout),
-            Page::Ipam => ipam(report.ipam.as_ref()?, &report.router.name, layout),
-        })
-    }
 }
 
 /// Lists the targets as the user gave them, so that scripts can pass them to `weave forget`. For people, adds why a
@@ -379,22 +338,6 @@ fn arrow(outbound: bool) -> &'static str {
     if outbound { "->" } else { "<-" }
 }
 
-/// Returns the attributes in [`REASONS`] as `key="text"`.
-fn reasons(c: &Connection) -> impl Iterator<Item = String> + '_ {
-    let text = |key: &str| Some(format!("{key}=\"{}\"", c.attr(key)?));
-    REASONS.into_iter().filter_map(text)
-}
-
-/// Returns all attributes except `name` (the overlay) and those in [`REASONS`] or `hidden`, as `key=value`.
-fn attributes<'a>(c: &'a Connection, hidden: Option<&'a str>) -> impl Iterator<Item = String> + 'a {
-    let shown = move |key: &str| key != "name" && Some(key) != hidden && !REASONS.contains(&key);
-    let attrs = c.attrs.iter().flatten().filter(move |(key, _)| shown(key));
-    attrs.map(|(key, value)| match value.as_str() {
-        Some(text) => format!("{key}={text}"),
-        None => format!("{key}={value}"),
-    })
-}
-
 /// Returns the width of a column: `min_width` as in Weave Net, or in the aligned layout as wide as the texts.
 fn width<'a>(min_width: usize, layout: Layout, texts: impl Iterator<Item = &'a str>) -> usize {
     if layout == Layout::Fixed {
@@ -402,88 +345,6 @@ fn width<'a>(min_width: usize, layout: Layout, texts: impl Iterator<Item = &'a s
     }
     let widest = texts.map(|text| text.chars().count()).max();
     widest.unwrap_or(0).max(min_width)
-}
-
-/// Connections in aligned columns, with round-trip time and traffic, which Weave Net does not show.
-fn connections_aligned(report: &Report) -> String {
-    let connections = &report.router.connections;
-    let addresses = width(
-        21,
-        Layout::Aligned,
-        connections.iter().map(|c| c.address.as_str()),
-    );
-    let with_attrs = connections.iter().filter(|c| c.attrs.is_some());
-    let infos = width(0, Layout::Aligned, with_attrs.map(|c| c.info.as_str()));
-    let mut out = String::new();
-    for c in connections {
-        let mut last: Vec<String> = attributes(c, None).collect();
-        if let Some(remote) = &c.remote {
-            let micros = remote.round_trip_micros.map(std::time::Duration::from_micros);
-            last.extend(micros.map(|time| format!("rtt={}", units::latency(time))));
-            if let Some(traffic) = remote.traffic.get(remote.overlay.as_str()) {
-                last.push(format!("in={}", units::bytes(traffic.bytes_in)));
-                last.push(format!("out={}", units::bytes(traffic.bytes_out)));
-            }
-        }
-        last.extend(reasons(c));
-        let arrow = arrow(c.outbound);
-        let address = &c.address;
-        let state = c.state;
-        let info = &c.info;
-        let last = last.join(", ");
-        let row = format!("{arrow} {address:<addresses$} {state:<11} {info:<infos$} {last}");
-        let _ = writeln!(out, "{}", row.trim_end());
-    }
-    for peer in &report.router.indirect_peers {
-        out += &indirect(peer, addresses, Layout::Aligned);
-    }
-    out
-}
-
-/// Returns the line of a peer without a TCP connection. `width` is that of the address.
-fn indirect(peer: &weave_api_types::IndirectPeer, width: usize, layout: Layout) -> String {
-    let (place, state) = match (peer.address, &peer.relay) {
-        (Some(address), _) => (address.to_string(), "established"),
-        (None, Some(relay)) => (format!("via {}", relay.nick_name), "relayed"),
-        (None, None) => ("-".to_owned(), "pending"),
-    };
-    let mut info = format!("{}({})", peer.name, peer.nick_name);
-    if peer.is_end_to_end {
-        let overlay = if peer.is_fast { "fastdp" } else { "sleeve" };
-        info = Connection::peer_info(Some(true), overlay, &info);
-    }
-    if peer.address.is_some() {
-        info += " path=direct";
-    }
-    if layout == Layout::Aligned {
-        let round_trip = peer.round_trip_micros.map(std::time::Duration::from_micros);
-        info.extend(round_trip.map(|time| format!(" rtt={}", units::latency(time))));
-    }
-    info.extend(peer.explanation().map(|why| format!(" reason=\"{why}\"")));
-    format!("<> {place:<width$} {state:<11} {info}\n")
-}
-
-fn connections(report: &Report) -> String {
-    let mut out = String::new();
-    for c in &report.router.connections {
-        // Scripts expect only Weave Net's attributes. A reason names any transport that is not the usual one.
-        let attrs: String = attributes(c, Some(Transport::ATTRIBUTE)).collect();
-        let arrow = arrow(c.outbound);
-        let state = c.state.as_str();
-        // Weave Net joins its attributes without a separator. The reasons are weave's own, so they can have a space.
-        let reason: String = reasons(c).map(|reason| format!(" {reason}")).collect();
-        let address = &c.address;
-        let info = &c.info;
-        let _ = writeln!(out, "{arrow} {address:<21} {state:<11} {info} {attrs}{reason}");
-    }
-    // Clusters that Weave Net could be part of keep its output.
-    let peers = report
-        .router
-        .indirect_peers
-        .iter()
-        .filter(|peer| peer.is_end_to_end);
-    out.extend(peers.map(|peer| indirect(peer, 21, Layout::Fixed)));
-    out
 }
 
 fn peers(report: &Report, layout: Layout) -> String {

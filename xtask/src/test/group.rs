@@ -49,7 +49,7 @@ const GROUPS: [Group; 4] = [
             "kernel",
             "ovs",
             "esp::a_launch_with_a_password_ends_unencrypted_traffic",
-            "host_keys::a_revoked_host_loses_its_keys_for_encrypted_traffic",
+            "host_keys::revocation::a_revoked_host_loses_its_keys_for_encrypted_traffic",
         ],
         has_all_datapaths: true,
     },

@@ -3,6 +3,7 @@
 use weave_api_types::{NextHop, Overlay, Paxos, Program, Remote, RingEntry, Traffic, Underlay, Xdp};
 use weave_testkit::golden;
 
+use super::connections::indirect;
 use super::*;
 
 /// Sorts the lines, for lists without a defined order.

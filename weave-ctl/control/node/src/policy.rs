@@ -9,8 +9,10 @@
 //! - At most one attempt is in progress; later changes go into the next one.
 //! - Other hosts get receipts only after the attempt that covers their records, together with its outcome.
 
+mod enforcement;
 mod events;
 mod history;
+mod labels;
 mod members;
 mod ports;
 mod recent;
@@ -26,19 +28,15 @@ use std::time::Duration;
 
 use serde_json::Value;
 use weave_ipam::allocator::Allocator;
-use weave_ipam::operations::EXPOSE;
 use weave_membership::roster::Credentials;
 use weave_mesh::channel::ChannelContext;
 use weave_mesh::core::Mesh;
-use weave_names::entry::NameScope;
 use weave_names::names::Names;
-use weave_policy::document::Document;
 use weave_policy::gossip::{PolicyChannel, Receipts};
 use weave_policy::kubernetes::Cluster;
 use weave_policy::records::{Endpoint, Records};
 use weave_policy::world::{Exemption, LocalPort, World};
 use weave_types::Now;
-use weave_types::address::IpNetwork;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::name::PeerName;
@@ -492,26 +490,6 @@ impl Policy {
         }
     }
 
-    /// Returns the addresses that this host and the containers of other hosts have been given. Those of Weave Net's hosts are
-    /// known only by their names.
-    fn given_elsewhere(&self, context: &Context<'_>) -> BTreeSet<IpAddr> {
-        let mut given = self.host_addresses.clone();
-        if self.has_policies() {
-            given.extend(self.history.doubtful());
-        }
-        let records = &self.channel.records;
-        for endpoint in self.members.remote_containers(context, records, |_| true) {
-            given.extend(&endpoint.addresses);
-        }
-        for (id, state) in context.names.into_iter().flat_map(Names::names) {
-            let is_of_container = id.scope() == NameScope::WeaveNet && id.container() != "weave:extern";
-            if state.is_live() && (is_of_container || id.container() == EXPOSE) {
-                given.insert(id.ip());
-            }
-        }
-        given
-    }
-
     /// Tells the kernel which additional source addresses containers may use, if that has changed.
     fn update_sources(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
         let free = self.ports.free_sources(|| self.given_elsewhere(context));
@@ -593,217 +571,6 @@ impl Policy {
         }
         for (name, value) in objects {
             self.unsaved.insert(format!("{OBJECT_PREFIX}{name}"), value);
-        }
-    }
-
-    fn publish_containers(&mut self, time: Time) {
-        let records = &mut self.channel.records;
-        let published = if self.has_left {
-            records.forwards = false;
-            records.set_endpoints(time.unix_ms, std::iter::empty())
-        } else {
-            records.set_endpoints(time.unix_ms, self.ports.endpoints(&self.others))
-        };
-        if let Err(why) = published {
-            self.errors += 1;
-            tracing::warn!(error = %why, "cannot publish the labels of this host's containers");
-        }
-    }
-
-    fn label(&mut self, context: &Context<'_>, ifindex: u32, labelling: Labelling) {
-        // The latest holder of an address wins. `since` is therefore set later than that of all earlier holders, even
-        // if the clocks of their hosts are ahead. Hosts that are not present lose anyway.
-        let port = self.ports.get(ifindex);
-        let addresses = port.map(ports::Port::addresses).unwrap_or_default();
-        let earlier = self.channel.records.remote_endpoints().filter(|(host, other)| {
-            other.addresses.iter().any(|address| addresses.contains(address))
-                && context.mesh.peer(*host).is_some()
-        });
-        let since = earlier
-            .map(|(_, other)| other.since.saturating_add(1))
-            .fold(context.time.unix_ms, u64::max);
-        self.ports.label(ifindex, labelling, since);
-        self.remember_port(ifindex);
-    }
-
-    /// Labels the ports of pods that are known by their addresses only.
-    fn find_pods(&mut self, context: &Context<'_>) {
-        let found = self.ports.unlabelled().filter_map(|(ifindex, _, labelling)| {
-            let Labelling::PodAt(addresses) = labelling else {
-                return None;
-            };
-            let mut pod = self.cluster.endpoint_with(addresses)?;
-            pod.addresses.clone_from(addresses);
-            Some((ifindex, pod))
-        });
-        for (ifindex, pod) in Vec::from_iter(found) {
-            self.label(context, ifindex, Labelling::Known(pod));
-        }
-    }
-
-    /// Returns the documents from hosts. In Kubernetes none count, because they would get round its access control.
-    fn published(&self) -> impl Iterator<Item = &Arc<Document>> {
-        let all = if self.is_kubernetes {
-            None
-        } else {
-            Some(self.channel.records.documents())
-        };
-        all.into_iter().flatten().map(|published| published.document)
-    }
-
-    /// Returns the documents with rules, from all sources.
-    fn policies(&self) -> impl Iterator<Item = &Arc<Document>> {
-        let all = self.cluster.documents().chain(self.published());
-        all.filter(|document| document.is_policy())
-    }
-
-    fn has_policies(&self) -> bool {
-        self.policies().next().is_some()
-    }
-
-    /// Returns whether there is a policy, or a sandbox on this host.
-    fn has_rules(&self) -> bool {
-        let mut local = self.ports.iter().filter_map(|(_, port)| port.workload());
-        self.has_policies() || local.any(|workload| workload.egress.is_some())
-    }
-
-    /// Returns whether the sources have delivered documents and labels. Until then the kernel keeps the rules that it has.
-    fn knows_sources(&mut self, context: &Context<'_>) -> bool {
-        if self.directory.is_none()
-            || !self.ports.is_scanned()
-            || self.is_kubernetes && !self.cluster.is_known()
-        {
-            return false;
-        }
-        let now = context.time.now;
-        let is_alone = || context.mesh.membership(now).neighbours.is_empty();
-        let known_from = *self
-            .known_from
-            .get_or_insert_with(|| if is_alone() { now } else { now + DOCUMENTS_TIMEOUT });
-        let awaits_labels = now < known_from + LABELS_TIMEOUT
-            && !self.last.result.is_enabled
-            && self.has_policies()
-            && self.ports.iter().any(|(_, port)| port.is_unasked());
-        (self.channel.has_received || known_from <= now) && !awaits_labels
-    }
-
-    /// Returns a snapshot of everything that verdicts depend on.
-    fn world(&self, context: &Context<'_>) -> World {
-        let cluster = &self.cluster;
-        let records = &self.channel.records;
-        let mut world = World::default();
-        world.host.clone_from(&self.host_addresses);
-        world.exempt.clone_from(&self.exemptions);
-        world.ipv6 = self.members.ipv6();
-        let managed = context.allocator.into_iter().flat_map(Allocator::managed);
-        world.subnets = managed.map(Into::into).collect();
-        world
-            .subnets
-            .extend(world.ipv6.map(|range| IpNetwork::V6(range.prefix())));
-        world.documents.extend(self.published().cloned());
-        let settled = cluster.fill(&mut world);
-        // A node tells of a new pod before the API server does. It cannot contradict the API server.
-        let counts =
-            |endpoint: &Endpoint| !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint);
-        for endpoint in self.members.remote_containers(context, records, counts) {
-            world.set_holder(&endpoint.addresses, cluster.holder(&endpoint).as_ref());
-            world.set_unfiltered(&endpoint.addresses, &endpoint.unfiltered);
-        }
-        self.members.add_unjoined(context, records, &mut world);
-        self.members.add_limited_hosts(self.own, records, &mut world);
-        for (ifindex, port) in self.ports.iter() {
-            let holder = port.endpoint.as_ref().and_then(|own| cluster.holder(own));
-            let addresses = port.addresses();
-            world.set_holder(&addresses, holder.as_ref());
-            world.set_unfiltered(&addresses, &self.others.unfiltered(&port.info));
-            if let Some((endpoint, address)) = port.endpoint.as_ref().zip(addresses.first()) {
-                let bound = endpoint
-                    .published
-                    .iter()
-                    .filter(|published| !published.is_pending());
-                world
-                    .published
-                    .extend(bound.map(|published| (*published, *address)));
-            }
-            let local = LocalPort {
-                workload: holder.map(|holder| holder.workload),
-                addresses,
-                netns_id: port.info.netns_id,
-                secondary: None,
-            };
-            world.ports.insert(ifindex, local);
-        }
-        self.add_secondary_ports(&mut world);
-        members::add_published_ports(context, records, &mut world);
-        // A container must not escape its rules by losing its labels, or the interface that has them.
-        let primary = self.ports.iter().map(|(_, port)| &port.info);
-        let mut all = primary.chain(self.others.ports.values().map(|(info, _)| info));
-        let is_unknown = |ifindex| {
-            world
-                .ports
-                .get(ifindex)
-                .is_some_and(|port| port.workload.is_none())
-        };
-        world.has_lost_labels = all.any(|info| info.was_restricted && is_unknown(&info.ifindex));
-        world.finish()
-    }
-
-    /// Has the current revision written to the kernel.
-    fn enforce(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
-        let mut attempt = Attempt {
-            revision: self.revision,
-            at: context.time.now,
-            ..Attempt::default()
-        };
-        let receipts = self.channel.take_receipts();
-        if self.documents_lost {
-            attempt.result.is_enabled = true;
-            attempt.result.failure = Some(DOCUMENTS_LOST.to_owned());
-        } else if self.last.result.is_enabled || self.has_rules() {
-            let mut world = self.world(context);
-            self.follow_holders(context, &world);
-            attempt.quarantined = self.add_quarantines(context, &mut world);
-            attempt.world = Arc::new(world);
-            self.earlier = Arc::clone(&attempt.world);
-            out.push(Output::Policy(PolicyOutput::Enforce(Snapshot {
-                world: Arc::clone(&attempt.world),
-                ports: self.filtered_ports(),
-                interfaces: self.others.containers.clone(),
-                sources: self.sources.clone().unwrap_or_default().1,
-                is_first: !self.last.result.is_enabled,
-            })));
-            self.enforcing = Some((attempt, receipts));
-            return;
-        } else {
-            self.earlier = Arc::default();
-            self.follow_holders(context, &World::default());
-            if self.last.revision == 0 {
-                out.push(Output::Policy(PolicyOutput::Unused));
-            }
-        }
-        self.finish(attempt, receipts);
-    }
-
-    fn finish(&mut self, attempt: Attempt, receipts: Receipts) {
-        let error = attempt.result.first_error();
-        if let Some(why) = error {
-            self.errors += 1;
-            if self.last.result.first_error() != error {
-                tracing::error!(error = %why, "cannot enforce network policy");
-            }
-        }
-        self.last = attempt;
-        self.confirm(receipts);
-    }
-
-    /// Queues receipts for records that the latest attempt covers.
-    fn confirm(&mut self, mut receipts: Receipts) {
-        if !receipts.is_empty() {
-            receipts.retain_claims(|claim| self.last.world.agrees_with(claim));
-            self.receipts.push(DueReceipts {
-                receipts,
-                is_enforced: self.last.result.first_error().is_none(),
-            });
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Records that all hosts share by gossip: policy documents, and the labels and addresses of containers (control.md
 //! 6.4).
 
+mod publishing;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_membership::roster::{Credentials, PublicKey, Purpose};
 use weave_mesh::reconcile::{Checksum, Version, hash};
-use weave_mesh::records::{Limits, Provenance, Shares, Standing, correction, highest_timestamp};
+use weave_mesh::records::{Limits, Provenance, Shares, Standing, highest_timestamp};
 use weave_types::name::PeerName;
 
 use crate::PolicyError;
@@ -381,73 +383,6 @@ impl Records {
         }
     }
 
-    /// Publishes records, all or none. They win over all that this host knows, whatever the clocks say.
-    fn publish(&mut self, now: u64, origin: PeerName, contents: Vec<Content>) -> Result<(), PolicyError> {
-        let entry = |content: Content| {
-            let (name, competing_keys) = match &content {
-                Content::Document { id, .. } => (id.to_string(), self.by_document.get(id)),
-                Content::Endpoints { .. } => ("the labels of this host's containers".to_owned(), None),
-            };
-            let competing_keys = competing_keys.into_iter().flatten().copied();
-            let competing = competing_keys
-                .chain([content.key(origin)])
-                .filter_map(|key| self.entries.get(&key));
-            let version = competing.fold(now, |version, existing| {
-                correction(version, existing.version.number, true, u64::MAX).unwrap_or(version)
-            });
-            let record = PolicyRecord {
-                origin,
-                version,
-                content,
-            };
-            let line = match &self.credentials {
-                Some(credentials) => credentials.key.sign(Purpose::Policy, &record),
-                None => serde_json::to_string(&record).unwrap_or_default(),
-            };
-            Entry::decode(&line, u64::MAX).map_err(|why| why.at(format!("cannot publish {name}")))
-        };
-        let entries: Vec<Entry> = contents.into_iter().map(entry).collect::<Result<_, _>>()?;
-        if !entries.iter().all(|entry| self.is_authorised(entry)) {
-            return Err(PolicyError::NotAdmin);
-        }
-        // A withdrawal always succeeds, because it is the way out of a full store.
-        let has_content = |entry: &Entry| entry.document.is_some() || entry.describes_host();
-        if entries.iter().any(has_content) {
-            self.check_room(origin, &entries, Provenance::FirstHand)?;
-        }
-        for entry in entries {
-            self.unsent.insert(entry.key());
-            self.set(entry.key(), Some(entry));
-        }
-        Ok(())
-    }
-
-    /// Publishes documents for `policy apply`.
-    ///
-    /// # Errors
-    /// Fails, without any change, if they are too large. So do the other functions that publish.
-    pub fn apply(&mut self, now: u64, documents: Vec<Document>) -> Result<(), PolicyError> {
-        let content = |Document { id, source, .. }| Content::Document {
-            id,
-            file: None,
-            source: Some(source),
-        };
-        self.publish(now, self.own, documents.into_iter().map(content).collect())
-    }
-
-    /// Withdraws documents, wherever they were published.
-    ///
-    /// # Errors
-    /// Fails, without any change, if this host may not publish documents or a withdrawal is not a valid record.
-    pub fn delete(&mut self, now: u64, ids: Vec<DocumentId>) -> Result<(), PolicyError> {
-        let content = |id| Content::Document {
-            id,
-            file: None,
-            source: None,
-        };
-        self.publish(now, self.own, ids.into_iter().map(content).collect())
-    }
-
     pub(crate) fn own_entries(&self) -> impl Iterator<Item = &Entry> {
         let all = self.entries.values();
         all.filter(|entry| entry.record.origin == self.own)
@@ -456,74 +391,6 @@ impl Records {
     /// Returns the records with this host's containers.
     pub(crate) fn own_containers(&self) -> impl Iterator<Item = &Entry> {
         (0..BUCKETS).filter_map(|bucket| self.entries.get(&bucket_key(self.own, bucket)))
-    }
-
-    /// Publishes the changes of this host's policy directory. `files` has the documents of each file, or `None` for a
-    /// file with a mistake, whose earlier documents stay.
-    ///
-    /// # Errors
-    /// Fails, without any change, if the documents are too large or this host may not publish them.
-    pub fn set_directory(
-        &mut self,
-        now: u64,
-        files: &BTreeMap<String, Option<Vec<Document>>>,
-    ) -> Result<(), PolicyError> {
-        let own = self.own_entries();
-        let before =
-            own.filter_map(|entry| Some((entry.document_id()?, (entry.file()?, entry.document.as_deref()?))));
-        let mut before: BTreeMap<_, _> = before.collect();
-        let content = |id: &DocumentId, file: &str, source| Content::Document {
-            id: id.clone(),
-            file: Some(file.to_owned()),
-            source,
-        };
-        let mut contents = Vec::new();
-        for (file, documents) in files {
-            for document in documents.iter().flatten() {
-                if before.remove(&document.id) != Some((file, document)) {
-                    contents.push(content(&document.id, file, Some(document.source.clone())));
-                }
-            }
-        }
-        let removed = before
-            .into_iter()
-            .filter(|(_, (file, _))| !matches!(files.get(*file), Some(None)) && self.may_administer());
-        contents.extend(removed.map(|(id, (file, _))| content(id, file, None)));
-        self.publish(now, self.own, contents)
-    }
-
-    /// Publishes the containers of this host. Each comes with a stable number, which selects its record. A record is
-    /// published only if it has changed or is more than a day old.
-    ///
-    /// # Errors
-    /// Fails, without any change, if the records are too large or this host may not publish them.
-    pub fn set_endpoints(
-        &mut self,
-        now: u64,
-        endpoints: impl Iterator<Item = (u32, Endpoint)>,
-    ) -> Result<(), PolicyError> {
-        let mut buckets = vec![Vec::new(); BUCKETS.into()];
-        for (number, endpoint) in endpoints {
-            buckets[number as usize % usize::from(BUCKETS)].push(endpoint);
-        }
-        let changed = (0..).zip(buckets).filter_map(|(bucket, endpoints)| {
-            let forwards = self.forwards && bucket == 0;
-            let has_any = forwards || !endpoints.is_empty();
-            let run = if has_any { self.run } else { 0 };
-            let content = Content::Endpoints {
-                bucket,
-                endpoints,
-                run,
-                forwards,
-            };
-            let known = self.entries.get(&content.key(self.own));
-            let is_due = known.map_or(has_any, |Entry { record, signer, .. }| {
-                let is_unsigned = signer.is_none() && self.credentials.is_some();
-                record.content != content || is_unsigned || now.saturating_sub(record.version) > DAY_MS
-            });
-            is_due.then_some(content)
-        });
-        self.publish(now, self.own, changed.collect())
     }
 
     /// Withdraws the containers of a host that no longer keeps them up to date.

@@ -1,5 +1,7 @@
 //! Snapshot of everything that policy verdicts depend on: documents, containers and nodes.
 
+mod selection;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
@@ -13,13 +15,12 @@ use weave_types::ipv6_range::Ipv6Range;
 
 use crate::Direction;
 use crate::block::Block;
-use crate::document::{Action, Document, NAME_LABEL, Peer, Pods};
+use crate::document::{Document, NAME_LABEL};
 use crate::kubernetes::directory::Directory;
 use crate::published::PublishedPort;
 use crate::quarantine::Quarantine;
 use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet};
 use crate::sandbox;
-use crate::selector::Match;
 use crate::workload::{Inherited, Labels, Port, Workload};
 
 /// Input of [`crate::compile`] and [`crate::explain`].
@@ -422,63 +423,11 @@ impl World {
             .or_else(|| self.sandbox_of(workload?))
     }
 
-    /// Returns the policies whose verdicts depend on whether a host knows the container of a port. All others treat its
-    /// addresses like unknown ones.
-    pub fn policies_about(&self, port: &LocalPort) -> impl Iterator<Item = &Arc<Document>> {
-        self.policies().filter(move |document| {
-            let mut rules = Direction::BOTH
-                .into_iter()
-                .flat_map(|direction| PlacedRule::all(document, direction));
-            rules.any(|placed| self.singles_out(&placed, port))
-        })
-    }
-
-    fn singles_out(&self, placed: &PlacedRule<'_>, port: &LocalPort) -> bool {
-        let Some(workload) = &port.workload else {
-            return true;
-        };
-        let is_egress = placed.direction == Direction::Egress;
-        let contains = |block: &Block| port.addresses.iter().any(|own| block.contains((*own).into()));
-        let names_it = |peer: &Peer| match peer {
-            Peer::Pods(pods) => self.may_select(pods, workload),
-            // A flood is denied if it would reach a known container at a forbidden address.
-            Peer::Addresses { block, except } => {
-                let is_forbidden = placed.rule.action != Action::Accept && contains(block);
-                is_egress && (is_forbidden || except.iter().any(contains))
-            }
-            Peer::Nodes(_) | Peer::Unsupported | Peer::Domain(_) => false,
-        };
-        let names_ports = !workload.ports.is_empty() || !workload.inherited.ports.is_empty();
-        placed.rule.peers.iter().any(names_it) || is_egress && names_ports && placed.has_named_ports()
-    }
-
-    /// Returns whether a container may be among `pods`. If it has ended, its namespace may be gone, with unknown labels.
-    fn may_select(&self, pods: &Pods, workload: &Workload) -> bool {
-        let may_match = |namespace: &String| match self.namespaces.get(namespace) {
-            Some(labels) => pods.namespaces.matches(labels),
-            None => {
-                let conditions = pods.namespaces.0.iter();
-                let mut names = conditions.filter_map(|one| one.required_value(NAME_LABEL));
-                names.all(|name| name == namespace)
-            }
-        };
-        pods.labels.selects(workload) != Match::No && workload.namespaces().any(may_match)
-    }
-
     /// Returns the addresses that have another container than in `earlier`, or none, each with that earlier one.
     pub fn vacated_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = (IpAddr, &'a Workload)> {
         let holders = earlier.holders.iter();
         let vacated = holders.filter(|(address, holder)| self.holders.get(address) != Some(holder));
         vacated.map(|(address, holder)| (*address, &*holder.workload))
-    }
-
-    /// Returns whether a document's rules may apply to a container.
-    #[must_use]
-    pub fn is_subject(&self, document: &Document, workload: &Workload) -> bool {
-        document
-            .policy
-            .as_ref()
-            .is_some_and(|policy| self.selects(&policy.subject, workload) != Match::No)
     }
 
     /// Returns whether this host may pass a connection from `client` on to `target`: neither the egress rules of the one
@@ -596,43 +545,6 @@ impl World {
             .map(|one| &one.backends)
             .filter(|all| !all.is_empty());
         backends.is_some_and(|all| all.iter().all(|(backend, _)| self.holders.contains_key(backend)))
-    }
-
-    pub(crate) fn namespace_labels(&self, namespace: &str) -> &Labels {
-        static NONE: Labels = Labels::new();
-        self.namespaces.get(namespace).unwrap_or(&NONE)
-    }
-
-    /// Returns whether a container would be among `pods` if it were in this namespace.
-    pub(crate) fn selects_in(&self, pods: &Pods, workload: &Workload, namespace: &str) -> Match {
-        match pods.labels.selects(workload) {
-            found if found != Match::No && pods.namespaces.matches(self.namespace_labels(namespace)) => found,
-            _ => Match::No,
-        }
-    }
-
-    pub(crate) fn selects(&self, pods: &Pods, workload: &Workload) -> Match {
-        let own = self.selects_in(pods, workload, &workload.namespace);
-        let mut others = workload.inherited.namespaces.iter();
-        let is_certain = own == Match::Yes && workload.inherited.keeps_project
-            || others.all(|other| self.selects_in(pods, workload, other) == own);
-        if is_certain { own } else { Match::Maybe }
-    }
-
-    pub(crate) fn matches(&self, peer: &Peer, remote: &Remote<'_>) -> Match {
-        let is_match = match peer {
-            Peer::Pods(pods) => return remote.workload.map_or(Match::No, |one| self.selects(pods, one)),
-            Peer::Nodes(selector) => remote.node.is_some_and(|labels| selector.matches(labels)),
-            Peer::Addresses { block, except } => {
-                let is_excepted = |one: Block| except.iter().any(|except| except.contains(one));
-                let is_inside = |one: Block| block.contains(one) && !is_excepted(one);
-                let mut aliases = remote.aliases.iter().map(|alias| Block::from(*alias));
-                is_inside(remote.addresses) || !is_excepted(remote.addresses) && aliases.any(is_inside)
-            }
-            Peer::Unsupported => false,
-            Peer::Domain(pattern) => remote.names.iter().any(|name| pattern.matches(name)),
-        };
-        if is_match { Match::Yes } else { Match::No }
     }
 
     pub(crate) fn remote(&self, address: IpAddr) -> Remote<'_> {

@@ -4,40 +4,37 @@
 //! and *live* once the node has started it. Only a live connection has a reader and a writer. IDs are never reused,
 //! so a late command cannot reach another connection.
 
+mod accepting;
+mod dialling;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_membership::passwords::Passwords;
 use weave_mesh::ConnId;
 use weave_mesh::core::{CompletedHandshake, Input as MeshInput};
 use weave_mesh::crypto::Password;
 use weave_mesh::handshake::Dialect;
-use weave_mesh::sanitize::STRANGER;
 use weave_mesh::targets::Effort;
 use weave_node::{ConnectionCommand, Handshake, HandshakeConfig, Input, NodeReport};
-use weave_node_handle::peer_names;
 use weave_transport::udp::{Endpoint, Incoming};
 use weave_transport::{
     Accepted, ByteStream, Connected, HandshakeFailure, Reader, Reservation, Stream, Writer,
 };
-use weave_types::connection::{ConnectionError, ErrorKind};
+use weave_types::connection::ConnectionError;
 use weave_types::trusted::TrustedSubnets;
 
-use crate::admission::{Admission, Admitted, Class, Ticket};
+use self::accepting::accept;
 use crate::known_addresses::KnownAddresses;
 
-/// Delay after an error of the listening socket.
-const ERROR_DELAY: Duration = Duration::from_millis(50);
-/// Minimum interval between log lines about rejected connections.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Time limit for sending the last message of a connection.
 const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Capacity of the queue of events; tasks wait when it is full.
@@ -318,110 +315,6 @@ impl Shared {
         handshake_config
     }
 
-    /// Dials a target. `names` are the configured peers at this address, as the user wrote them. Host names are looked up
-    /// first, and an address that none of them has any more is not dialled.
-    #[tracing::instrument(skip_all, fields(address = %target))]
-    async fn dial(self: Arc<Self>, target: SocketAddr, names: Vec<String>, effort: Effort) {
-        if effort == Effort::Brief {
-            // A lookup would cost more than the attempt.
-            return self.send(self.connect(target, Dialler::Tcp(effort)).await).await;
-        }
-        let mut moved = 0;
-        for text in &names {
-            if let Some(peer) = peer_names::resolve_again(text, target, self.port, self.host).await {
-                tracing::info!(name = %text, new = %peer.addr.ip(), "a peer's host name has a new address");
-                moved += 1;
-                self.send(MeshInput::Resolved(peer)).await;
-            }
-        }
-        if moved > 0 && moved == names.len() {
-            let error = ConnectionError::other(format!("{} has another address now", names.join(", ")));
-            return self.send(dial_failed(target, error, Stage::Connect)).await;
-        }
-        self.send(self.connect(target, Dialler::Tcp(effort)).await).await;
-    }
-
-    #[tracing::instrument(skip_all, fields(address = %target))]
-    async fn dial_udp(self: Arc<Self>, target: SocketAddr, endpoint: Option<Arc<Endpoint>>) {
-        if let Some(endpoint) = &endpoint {
-            match self.connect(target, Dialler::Udp(endpoint)).await {
-                Event::Mesh(MeshInput::DialFailed { error, .. }, _) => {
-                    tracing::debug!(%error, "dial over UDP failed")
-                }
-                connected => return self.send(connected).await,
-            }
-        }
-        self.send(MeshInput::UdpDialFailed { target }).await;
-    }
-
-    /// Connects and performs the handshake. A peer that refuses is dialled again with what else it may accept: the password
-    /// while the cluster moves to keys, and the previous password during a change.
-    async fn connect(&self, target: SocketAddr, dialler: Dialler<'_>) -> Event {
-        let handshake_config = self.handshake_config.borrow().clone();
-        let (mut password, mut previous) = both(handshake_config.passwords.as_ref());
-        let mut credentials = handshake_config.credentials.as_deref();
-        loop {
-            let dialled = match dialler {
-                Dialler::Udp(endpoint) => endpoint.dial(target).await.map(ByteStream::Udp),
-                Dialler::Tcp(effort) => weave_transport::dial_with(target, self.host, effort)
-                    .await
-                    .map(ByteStream::Tcp),
-            };
-            let stream = match dialled {
-                Ok(stream) => stream,
-                Err(error) => {
-                    let kind = match error.kind() {
-                        std::io::ErrorKind::ConnectionRefused => ErrorKind::Refused,
-                        _ => ErrorKind::Unreachable,
-                    };
-                    return dial_failed(target, ConnectionError::new(kind, error), Stage::Connect);
-                }
-            };
-            let ours = self.handshake_config_for(&stream, target).features;
-            let is_moving = password.is_some() && credentials.is_some_and(|ours| !ours.is_locked());
-            match weave_transport::negotiate(
-                stream,
-                &ours,
-                (password, None),
-                credentials,
-                handshake_config.node_key.as_ref(),
-                weave_transport::Direction::Outbound,
-            )
-            .await
-            {
-                Ok(done) => return Event::Connected(Box::new(done), Some(target), ours.conn_id),
-                Err(HandshakeFailure::Password { .. }) if previous.is_some() => password = previous.take(),
-                Err(HandshakeFailure::Unwelcome(..)) if is_moving => credentials = None,
-                Err(error) => return dial_failed(target, self.explain(error).await, Stage::Handshake),
-            }
-        }
-    }
-
-    /// Performs the handshake of an accepted connection.
-    #[tracing::instrument(skip_all, fields(address = %remote))]
-    async fn answer(self: Arc<Self>, stream: ByteStream, remote: SocketAddr) -> Event {
-        let ours = self.handshake_config_for(&stream, remote);
-        let passwords = both(ours.passwords.as_ref());
-        let credentials = ours.credentials.as_deref();
-        match weave_transport::negotiate(
-            stream,
-            &ours.features,
-            passwords,
-            credentials,
-            ours.node_key.as_ref(),
-            weave_transport::Direction::Inbound,
-        )
-        .await
-        {
-            Ok(done) => Event::Connected(Box::new(done), None, ours.features.conn_id),
-            Err(error) => MeshInput::AcceptFailed {
-                remote: weave_transport::canonical(remote),
-                error: self.explain(error).await,
-            }
-            .into(),
-        }
-    }
-
     /// Returns the error for a failure, and passes on the records that have come with it.
     async fn explain(&self, error: HandshakeFailure) -> ConnectionError {
         let reported = ConnectionError::new(error.kind(), &error);
@@ -431,35 +324,6 @@ impl Shared {
         }
         reported
     }
-
-    /// Looks up the host name of a configured peer.
-    async fn resolve(self: Arc<Self>, name: String) {
-        let input = match peer_names::resolve(&name, self.port, self.host).await {
-            Ok(peer) => MeshInput::Resolved(peer),
-            Err(error) => {
-                let error = error.to_string();
-                MeshInput::ResolveFailed { name, error }
-            }
-        };
-        self.send(input).await;
-    }
-}
-
-/// Stage at which a dial has failed.
-enum Stage {
-    /// There was no TCP connection yet.
-    Connect,
-    Handshake,
-}
-
-/// Returns the event of a failed dial.
-fn dial_failed(target: SocketAddr, error: ConnectionError, stage: Stage) -> Event {
-    MeshInput::DialFailed {
-        target,
-        error,
-        connected: matches!(stage, Stage::Handshake),
-    }
-    .into()
 }
 
 /// Returns the current password and the previous one.
@@ -491,84 +355,6 @@ async fn write(
             return shared.closed(conn, error).await;
         }
         shared.send(Event::Sent(conn)).await;
-    }
-}
-
-/// Connection that has not been admitted yet.
-enum Arrival {
-    Tcp(TcpStream),
-    Udp(Incoming),
-}
-
-/// Waits for a connection of either kind. Cancel-safe.
-async fn next_arrival(
-    listener: &TcpListener,
-    udp: Option<&mut mpsc::Receiver<Incoming>>,
-) -> std::io::Result<(Arrival, SocketAddr)> {
-    tokio::select! {
-        accepted = listener.accept() => accepted.map(|(stream, remote)| (Arrival::Tcp(stream), remote)),
-        Some(incoming) = async move { udp?.recv().await } => {
-            let remote = incoming.remote();
-            Ok((Arrival::Udp(incoming), remote))
-        }
-    }
-}
-
-/// Accepts connections and performs their handshakes. A source that connects too often is disconnected at once. When
-/// too many handshakes are in progress, a new one replaces the oldest.
-async fn accept(shared: Arc<Shared>, listener: TcpListener, mut udp: Option<mpsc::Receiver<Incoming>>) {
-    let started = Instant::now();
-    let mut admission = Admission::default();
-    let mut logged_at = None::<Instant>;
-    let mut handshakes = JoinSet::new();
-    let mut active = BTreeMap::<Ticket, AbortHandle>::new();
-    loop {
-        tokio::select! {
-            Some(ended) = handshakes.join_next() => {
-                for (ticket, _) in active.extract_if(.., |_, handshake| handshake.is_finished()) {
-                    admission.done(ticket);
-                }
-                if let Ok(event) = ended {
-                    shared.send(event).await;
-                }
-            }
-            accepted = next_arrival(&listener, udp.as_mut()) => match accepted {
-                Ok((arrival, remote)) => {
-                    let source = remote.ip().to_canonical();
-                    let class = if shared.known.contains(source) { Class::Known } else { Class::Unknown };
-                    let admitted = admission.admit(started.elapsed(), source, class);
-                    let evicted = admitted.and_then(|admitted| admitted.evicted);
-                    if let Some(ticket) = evicted
-                        && let Some(handshake) = active.remove(&ticket)
-                    {
-                        handshake.abort();
-                    }
-                    if (admitted.is_none() || evicted.is_some())
-                        && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL)
-                    {
-                        logged_at = Some(Instant::now());
-                        let count = admission.take_rejected();
-                        tracing::warn!(
-                            target: STRANGER,
-                            rejected = count,
-                            latest = %source,
-                            "too many connection attempts"
-                        );
-                    }
-                    let Some(Admitted { ticket, .. }) = admitted else { continue };
-                    let stream = match arrival {
-                        Arrival::Tcp(stream) => ByteStream::Tcp(stream),
-                        Arrival::Udp(incoming) => ByteStream::Udp(incoming.accept()),
-                    };
-                    active.insert(ticket, handshakes.spawn(Arc::clone(&shared).answer(stream, remote)));
-                }
-                Err(error) => {
-                    // Out of file descriptors, or the connection has already ended.
-                    tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ERROR_DELAY).await;
-                }
-            },
-        }
     }
 }
 

@@ -3,9 +3,11 @@
 //! Fields marked "extension" do not exist in Weave Net's report.
 #![forbid(unsafe_code)]
 
+mod connection;
 pub mod fastdp;
 pub(crate) mod health;
 pub mod hosts;
+mod ipam;
 pub mod network;
 pub mod password;
 pub mod policy;
@@ -16,7 +18,6 @@ pub mod v1;
 pub mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddrV6;
 
 pub use fastdp::{FastDatapath, NextHop, Overlay, Program, Underlay, Xdp};
 pub use health::{
@@ -28,10 +29,10 @@ use serde_json::Value;
 pub use sleeve::Sleeve;
 pub use traffic::{Channel, Gossip, MapFill, MapRepairs, Traffic, Volume};
 pub use weave_types::connection::ConnectionState as State;
-use weave_types::fallback::Fallback;
-use weave_types::path_table::RelayReason;
 
 use crate::password::PasswordChange;
+pub use connection::{Connection, IndirectPeer, Relay, Transport};
+pub use ipam::{ClaimedCidr, Ipam, Paxos, PendingClaim, RingEntry};
 
 /// Complete report. Sections of disabled components are absent.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -269,58 +270,6 @@ impl Router {
     }
 }
 
-/// Peer to which this host has a route, but no TCP connection.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct IndirectPeer {
-    pub name: String,
-    pub nick_name: String,
-    /// Whether the hosts have a mesh connection over UDP.
-    pub is_connected: bool,
-    /// `None` while the path is direct, or none works.
-    pub relay: Option<Relay>,
-    /// Address of the direct path; `None` while frames are relayed, or no path works.
-    pub address: Option<std::net::SocketAddr>,
-    /// Reason why frames are relayed.
-    pub reason: Option<RelayReason>,
-    /// Whether the direct path uses the fast path.
-    pub is_fast: bool,
-    /// Reason why the fast path is not in use.
-    pub fallback: Option<Fallback>,
-    /// Reason why no overlay works any more.
-    pub failure: Option<String>,
-    /// Whether frames pass only while the daemon runs.
-    pub needs_daemon: bool,
-    /// Shortest recent round trip on the selected path, in microseconds.
-    pub round_trip_micros: Option<u64>,
-    /// Whether frames are encrypted with a key that no relay has.
-    pub is_end_to_end: bool,
-    /// Largest inner packet, in bytes, once the hosts have such a key.
-    #[serde(rename = "MTU")]
-    pub mtu: Option<u32>,
-}
-
-impl IndirectPeer {
-    /// Returns, for people, why frames do not take a direct fast path.
-    #[must_use]
-    pub fn explanation(&self) -> Option<String> {
-        match (&self.failure, self.reason) {
-            (Some(why), _) => Some(format!("no overlay works: {why}")),
-            (None, Some(reason)) => Some(reason.to_string()),
-            (None, None) if self.is_fast => None,
-            (None, None) => self.fallback.as_ref().map(ToString::to_string),
-        }
-    }
-}
-
-/// Host that passes on the frames for a peer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Relay {
-    pub name: String,
-    pub nick_name: String,
-}
-
 /// Known peer.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -379,110 +328,6 @@ pub struct BroadcastRoute {
     pub via: Vec<String>,
 }
 
-/// Connection of this peer, or an attempt to connect.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Connection {
-    /// Address of the remote peer, `ip:port`.
-    pub address: String,
-    /// Whether this peer opened the connection.
-    pub outbound: bool,
-    pub state: State,
-    /// Description (table in cli.md 4.12), written by [`Connection::peer_info`] and
-    /// [`Connection::failed_info`].
-    pub info: String,
-    /// Attributes `name`, `mtu` and `encrypted`; absent for attempts.
-    pub attrs: Option<BTreeMap<String, Value>>,
-    /// Extension: properties of the neighbour, once connected.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub remote: Option<Remote>,
-    /// Extension: last error and next retry, after a failed attempt.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub attempt: Option<Attempt>,
-}
-
-impl Connection {
-    /// Returns the description of a pending or established connection. `encrypted` is `None` without a
-    /// password; `overlay` is `fastdp`, `sleeve` or `none`; `peer` is `NAME(NICK)`.
-    #[must_use]
-    pub fn peer_info(encrypted: Option<bool>, overlay: &str, peer: &str) -> String {
-        let encryption = match encrypted {
-            None => "",
-            Some(true) => "encrypted   ",
-            Some(false) => "unencrypted ",
-        };
-        format!("{encryption}{overlay:<6} {peer}")
-    }
-
-    /// Returns an attribute that is a text.
-    #[must_use]
-    pub fn attr(&self, name: &str) -> Option<&str> {
-        self.attrs.as_ref()?.get(name)?.as_str()
-    }
-
-    /// Returns the name of the overlay in use.
-    #[must_use]
-    pub fn overlay(&self) -> Option<&str> {
-        self.attr("name")
-    }
-
-    /// Returns whether sleeve is in use, or is the only overlay that is tried.
-    #[must_use]
-    pub fn is_on_sleeve(&self) -> bool {
-        self.overlay() == Some(OverlayInUse::Sleeve.as_str())
-    }
-
-    /// Returns whether the peer's address is one of IPv6.
-    #[must_use]
-    pub fn is_over_ipv6(&self) -> bool {
-        self.address.parse::<SocketAddrV6>().is_ok()
-    }
-
-    /// Returns whether the frames of containers are encrypted.
-    #[must_use]
-    pub fn is_encrypted(&self) -> bool {
-        self.attrs
-            .as_ref()
-            .is_some_and(|attrs| attrs.contains_key("encrypted"))
-    }
-
-    /// Returns whether frames skip this host's stack.
-    #[must_use]
-    pub fn bypasses_stack(&self) -> bool {
-        self.attr(Transport::ATTRIBUTE) == Some(Transport::Bypass.as_str())
-    }
-
-    /// Returns the description of a failed attempt; `retry` is `None` if no further attempt follows.
-    #[must_use]
-    pub fn failed_info(error: &str, retry: Option<std::time::SystemTime>) -> String {
-        let retry = retry.map_or_else(|| "never".to_owned(), weave_types::calendar::with_zone);
-        format!("{error}, retry: {retry}")
-    }
-}
-
-/// How frames on the fast path leave this host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Transport {
-    /// They skip the network stack.
-    Bypass,
-    /// They pass through it.
-    Stack,
-}
-
-impl Transport {
-    /// Key in [`Connection::attrs`].
-    pub const ATTRIBUTE: &str = "transport";
-
-    /// Returns the value of the attribute.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Bypass => "bypass",
-            Self::Stack => "stack",
-        }
-    }
-}
-
 /// Learned MAC address.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -494,121 +339,6 @@ pub struct Mac {
     pub nick_name: String,
     /// Time of the last frame, as RFC 3339.
     pub last_seen: String,
-}
-
-/// IP allocation.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Ipam {
-    /// State of the consensus on the first ring, while it is in progress.
-    pub paxos: Option<Paxos>,
-    /// Allocation range, as CIDR.
-    pub range: String,
-    /// Number of addresses in the allocation range.
-    #[serde(rename = "RangeNumIPs")]
-    pub range_num_ips: u64,
-    /// Number of addresses in use on this host inside the allocation range.
-    #[serde(rename = "ActiveIPs")]
-    pub active_ips: u64,
-    /// Subnet for requests that do not specify one, as CIDR.
-    pub default_subnet: String,
-    /// Extension: prefix of the IPv6 addresses that the allocated addresses imply; absent for IPv4 only.
-    #[serde(rename = "IPv6Prefix", default, skip_serializing_if = "Option::is_none")]
-    pub ipv6_prefix: Option<String>,
-    /// Extension: number of addresses in the default subnet that are free according to reachable peers.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub default_subnet_free: Option<u64>,
-    /// Extension: subnets in which this host has no free address, and gets no more because of its quota.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub quota_reached: Vec<String>,
-    /// Entries of the ring. A range that wraps around is split in two.
-    #[serde(with = "nullable")]
-    pub entries: Vec<RingEntry>,
-    /// Pending requests for specific addresses.
-    #[serde(with = "nullable")]
-    pub pending_claims: Vec<PendingClaim>,
-    /// Pending allocations, `ID SUBNET`.
-    #[serde(with = "nullable")]
-    pub pending_allocates: Vec<String>,
-    /// Extension: age of the oldest pending allocation, in seconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pending_seconds: Option<u64>,
-    /// Extension: whether allocation is paused, because this host is ephemeral and has no lease, or is on hold after a restore.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub withheld: bool,
-    /// Extension: whether a restore is the reason for `withheld`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_on_hold: bool,
-    /// Whether the first request for an address would create the ring. Known only inside the daemon.
-    #[serde(skip)]
-    pub can_create_ring: bool,
-    /// Peer that has not yet confirmed that it has the addresses of this host, which is leaving.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unconfirmed_heir: Option<String>,
-    /// Extension: neighbours whose ring cannot be merged with this peer's.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub conflicts: Vec<IpamConflict>,
-    /// Extension: addresses in use on this host that another peer owns and uses.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub lost: Vec<LostAddress>,
-    /// Extension: clock offsets of neighbours.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub clock_skew: Vec<ClockSkew>,
-}
-
-/// State of the consensus on the first ring, which divides the allocation range among the peers.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Paxos {
-    /// Whether this peer votes; false for an observer.
-    pub elector: bool,
-    /// Number of known voters.
-    pub known_nodes: u64,
-    /// Number of votes needed.
-    pub quorum: u64,
-}
-
-/// Entry of the address ring: a range of addresses and its owner.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct RingEntry {
-    /// First address.
-    pub token: String,
-    /// Number of addresses.
-    pub size: u64,
-    /// Name of the owner.
-    pub peer: String,
-    /// Nickname of the owner, if known.
-    pub nickname: String,
-    /// Whether the owner is part of the topology.
-    pub is_known_peer: bool,
-    /// Version of the entry.
-    pub version: u64,
-    /// Extension: number of free addresses, as reported by the owner.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub free: Option<u64>,
-    /// Extension: time since the owner left the topology, in seconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unreachable_seconds: Option<u64>,
-}
-
-/// Pending request for a specific address.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct PendingClaim {
-    /// ID of the claiming container.
-    pub ident: String,
-    /// Claimed address.
-    #[serde(rename = "CIDR")]
-    pub cidr: ClaimedCidr,
-}
-
-/// Address of a pending claim.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ClaimedCidr {
-    pub addr: String,
-    pub prefix_len: u8,
 }
 
 /// WeaveDNS.

@@ -2,8 +2,10 @@
 //! them (wire.md 13). The result depends on the set of records alone, not on their order or on any clock.
 
 mod ephemeral;
+mod evaluation;
 mod grants;
 mod key;
+mod refusal;
 pub mod revocation;
 pub mod setting;
 #[cfg(test)]
@@ -19,6 +21,7 @@ pub use key::{Digest, Fingerprint, Hex, PublicKey, Purpose, SecretKey};
 use serde::{Deserialize, Serialize};
 use weave_types::name::PeerName;
 
+pub use refusal::Refusal;
 use weave_mesh::peers::MAX_NICKNAME;
 use weave_mesh::record_set::Keys;
 
@@ -31,8 +34,6 @@ const PLENTY: usize = ROOM / 8;
 const MAX_ROOT_REVOCATIONS: usize = 32 << 10;
 /// Maximum number of admissions from the recovery key to a host.
 pub const MAX_CHAIN: usize = 64;
-/// Maximum number of rounds in which revocations of revokers are resolved. Those that are left open count.
-const MAX_ROUNDS: usize = 16;
 
 /// Name and nickname with which a host asks to be admitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,54 +202,6 @@ impl Host {
     }
 }
 
-/// Reason why a host is refused. The text is for the user of that host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[allow(missing_docs, reason = "each variant is described by its text")]
-pub enum Refusal {
-    #[error(
-        "this host is not a member of its cluster: run 'weave reset', and 'weave join' with a token of that cluster"
-    )]
-    NotMember,
-    #[error("this host was revoked: run 'weave reset', and 'weave join' with a new token")]
-    Revoked,
-    #[error("this ephemeral host was removed; it joins again when it reaches the admin that has invited it")]
-    Expired,
-    #[error("the token is unknown there, or was withdrawn: get a new one with 'weave invite'")]
-    UnknownToken,
-    #[error(
-        "the token has been used: get a new one with 'weave invite', or one for several hosts with --uses"
-    )]
-    UsedToken,
-    #[error(
-        "the token admits no further host until one of its hosts is removed: get one for more with 'weave invite --uses'"
-    )]
-    NoFreeUse,
-    #[error(
-        "a host that joined with the token was revoked, which invalidated the token: get a new one with 'weave invite'"
-    )]
-    BurntToken,
-    #[error("the token has expired: get a new one with 'weave invite'")]
-    ExpiredToken,
-    #[error("it is no longer an admin, so its tokens are void: run 'weave invite' on an admin")]
-    NotAdmin,
-    #[error(
-        "a member has this host's peer name: revoke that member first, or run 'weave reset' here and join without --name"
-    )]
-    NameTaken,
-    #[error(
-        "a former host with this peer name still owns addresses: try again in a minute, or run 'weave rmpeer' for it on an admin"
-    )]
-    NameOwnsAddresses,
-    #[error(
-        "this host's name has characters other than letters, digits, '-', '_' and '.': choose another with --nickname"
-    )]
-    Nickname,
-    #[error("it cannot save the admission: see 'weave doctor' there, and get a new token")]
-    NotSaved,
-    #[error("it cannot sign this admission: the nickname is not valid, or the roster is full")]
-    Unacceptable,
-}
-
 /// Set of revocations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Revocations {
@@ -344,122 +297,6 @@ impl Roster {
         let records = Vec::from_iter(lines.filter_map(SignedStatement::decode).map(Arc::new));
         let root = records.iter().find(|one| one.statement == Statement::Create)?.by;
         Some(Self::evaluate(root, &records))
-    }
-
-    /// Returns the records that count if these revocations do, each after the admission of its signer.
-    fn counting<'a>(
-        root: PublicKey,
-        records: &'a [Arc<SignedStatement>],
-        revocations: &Revocations,
-    ) -> Vec<&'a Arc<SignedStatement>> {
-        let mut by_signer = BTreeMap::<_, Vec<_>>::new();
-        let counts = |one: &&Arc<SignedStatement>| one.by == root || revocations.spare(one.by, one.digest);
-        for record in records.iter().filter(counts) {
-            by_signer.entry(record.by).or_default().push(record);
-        }
-        let mut found = by_signer.remove(&root).unwrap_or_default();
-        let mut next = 0;
-        while let Some(admin) = found.get(next).map(|record| record.admits_admin()) {
-            if let Some(key) = admin {
-                found.extend(by_signer.remove(&key).unwrap_or_default());
-            }
-            next += 1;
-        }
-        found
-    }
-
-    /// Returns the revocations that surely count, and those that may: they differ if admins have revoked each other. This
-    /// is the alternating fixpoint of Van Gelder (1989).
-    fn resolve(root: PublicKey, records: &[Arc<SignedStatement>]) -> (Revocations, Revocations) {
-        let left_by = |others: &Revocations| Revocations::among(Self::counting(root, records, others));
-        let mut sure = Revocations::default();
-        for _ in 0..MAX_ROUNDS {
-            let next = left_by(&left_by(&sure));
-            if std::mem::replace(&mut sure, next) == sure {
-                break;
-            }
-        }
-        let possible = left_by(&sure);
-        (sure, possible)
-    }
-
-    fn evaluate(root: PublicKey, records: &[Arc<SignedStatement>]) -> Self {
-        let mut rooted = Self::counting(root, records, &Revocations::default());
-        ephemeral::drop_obsolete(&mut rooted);
-        let records = rooted
-            .into_iter()
-            .filter(|one| one.statement != Statement::Create || one.by == root);
-        let records = BTreeMap::from_iter(records.map(|one| (gossip_key(&one.line), Arc::clone(one))));
-        let sorted = Vec::from_iter(records.values().cloned());
-        // In doubt a key is out.
-        let (sure, revocations) = Self::resolve(root, &sorted);
-        let valid = Vec::from_iter(Self::counting(root, &sorted, &revocations).into_iter().cloned());
-        let mut hosts = BTreeMap::new();
-        let mut is_locked = false;
-        let mut kept_at_lock = BTreeSet::new();
-        let mut changes = BTreeMap::new();
-        for (position, record) in valid.iter().chain(sorted.iter()).enumerate() {
-            let counts = position < valid.len();
-            match &record.statement {
-                Statement::Admit {
-                    key,
-                    host,
-                    admin,
-                    grants,
-                    ..
-                } => {
-                    let role = match (counts, admin) {
-                        _ if revocations.of.contains_key(key) => Role::Revoked,
-                        (true, true) => Role::Admin,
-                        (true, false) => Role::Member,
-                        (false, _) => Role::Void,
-                    };
-                    let Applicant { name, nickname } = host.clone();
-                    let lease = record.lease();
-                    let host = hosts.entry(*key).or_insert(Host {
-                        name,
-                        nickname,
-                        role,
-                        lease,
-                        grants: grants.clone(),
-                    });
-                    host.lease = host.lease.max(lease);
-                    host.role = host.role.max(role);
-                }
-                // Nothing opens a cluster again, not even the revocation of the admin who has locked it.
-                Statement::Lock { keeps } => {
-                    is_locked = true;
-                    if counts {
-                        kept_at_lock.extend(keeps.iter());
-                    }
-                }
-                Statement::Grant { key, serial, change } if counts => {
-                    changes.insert((*key, *serial, record.digest), change);
-                }
-                Statement::Create
-                | Statement::Grant { .. }
-                | Statement::Expire { .. }
-                | Statement::Revoke { .. }
-                | Statement::Seen { .. } => {}
-            }
-        }
-        for ((key, ..), change) in changes {
-            if let Some(host) = hosts.get_mut(&key) {
-                host.grants.apply(change);
-            }
-        }
-        let contested = revocations.of.keys().filter(|key| !sure.of.contains_key(key));
-        Self {
-            root,
-            records,
-            contested: contested.copied().collect(),
-            revocations,
-            admins: valid.iter().filter_map(|one| one.admits_admin()).collect(),
-            valid,
-            hosts,
-            is_locked,
-            kept_at_lock,
-        }
     }
 
     /// Returns the roster with further records; `None` if none of them is new, signed by an admin or a former one, and has

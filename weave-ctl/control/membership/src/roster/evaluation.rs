@@ -1,0 +1,129 @@
+//! Decides which signed statements count, and so who is a member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::{
+    Applicant, Host, PublicKey, Revocations, Role, Roster, SignedStatement, Statement, ephemeral, gossip_key,
+};
+
+/// Maximum number of rounds in which revocations of revokers are resolved. Those that are left open count.
+const MAX_ROUNDS: usize = 16;
+
+impl Roster {
+    /// Returns the records that count if these revocations do, each after the admission of its signer.
+    pub(super) fn counting<'a>(
+        root: PublicKey,
+        records: &'a [Arc<SignedStatement>],
+        revocations: &Revocations,
+    ) -> Vec<&'a Arc<SignedStatement>> {
+        let mut by_signer = BTreeMap::<_, Vec<_>>::new();
+        let counts = |one: &&Arc<SignedStatement>| one.by == root || revocations.spare(one.by, one.digest);
+        for record in records.iter().filter(counts) {
+            by_signer.entry(record.by).or_default().push(record);
+        }
+        let mut found = by_signer.remove(&root).unwrap_or_default();
+        let mut next = 0;
+        while let Some(admin) = found.get(next).map(|record| record.admits_admin()) {
+            if let Some(key) = admin {
+                found.extend(by_signer.remove(&key).unwrap_or_default());
+            }
+            next += 1;
+        }
+        found
+    }
+
+    /// Returns the revocations that surely count, and those that may: they differ if admins have revoked each other. This
+    /// is the alternating fixpoint of Van Gelder (1989).
+    pub(super) fn resolve(root: PublicKey, records: &[Arc<SignedStatement>]) -> (Revocations, Revocations) {
+        let left_by = |others: &Revocations| Revocations::among(Self::counting(root, records, others));
+        let mut sure = Revocations::default();
+        for _ in 0..MAX_ROUNDS {
+            let next = left_by(&left_by(&sure));
+            if std::mem::replace(&mut sure, next) == sure {
+                break;
+            }
+        }
+        let possible = left_by(&sure);
+        (sure, possible)
+    }
+
+    pub(super) fn evaluate(root: PublicKey, records: &[Arc<SignedStatement>]) -> Self {
+        let mut rooted = Self::counting(root, records, &Revocations::default());
+        ephemeral::drop_obsolete(&mut rooted);
+        let records = rooted
+            .into_iter()
+            .filter(|one| one.statement != Statement::Create || one.by == root);
+        let records = BTreeMap::from_iter(records.map(|one| (gossip_key(&one.line), Arc::clone(one))));
+        let sorted = Vec::from_iter(records.values().cloned());
+        // In doubt a key is out.
+        let (sure, revocations) = Self::resolve(root, &sorted);
+        let valid = Vec::from_iter(Self::counting(root, &sorted, &revocations).into_iter().cloned());
+        let mut hosts = BTreeMap::new();
+        let mut is_locked = false;
+        let mut kept_at_lock = BTreeSet::new();
+        let mut changes = BTreeMap::new();
+        for (position, record) in valid.iter().chain(sorted.iter()).enumerate() {
+            let counts = position < valid.len();
+            match &record.statement {
+                Statement::Admit {
+                    key,
+                    host,
+                    admin,
+                    grants,
+                    ..
+                } => {
+                    let role = match (counts, admin) {
+                        _ if revocations.of.contains_key(key) => Role::Revoked,
+                        (true, true) => Role::Admin,
+                        (true, false) => Role::Member,
+                        (false, _) => Role::Void,
+                    };
+                    let Applicant { name, nickname } = host.clone();
+                    let lease = record.lease();
+                    let host = hosts.entry(*key).or_insert(Host {
+                        name,
+                        nickname,
+                        role,
+                        lease,
+                        grants: grants.clone(),
+                    });
+                    host.lease = host.lease.max(lease);
+                    host.role = host.role.max(role);
+                }
+                // Nothing opens a cluster again, not even the revocation of the admin who has locked it.
+                Statement::Lock { keeps } => {
+                    is_locked = true;
+                    if counts {
+                        kept_at_lock.extend(keeps.iter());
+                    }
+                }
+                Statement::Grant { key, serial, change } if counts => {
+                    changes.insert((*key, *serial, record.digest), change);
+                }
+                Statement::Create
+                | Statement::Grant { .. }
+                | Statement::Expire { .. }
+                | Statement::Revoke { .. }
+                | Statement::Seen { .. } => {}
+            }
+        }
+        for ((key, ..), change) in changes {
+            if let Some(host) = hosts.get_mut(&key) {
+                host.grants.apply(change);
+            }
+        }
+        let contested = revocations.of.keys().filter(|key| !sure.of.contains_key(key));
+        Self {
+            root,
+            records,
+            contested: contested.copied().collect(),
+            revocations,
+            admins: valid.iter().filter_map(|one| one.admits_admin()).collect(),
+            valid,
+            hosts,
+            is_locked,
+            kept_at_lock,
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Snapshots of policies and containers, and their way into the kernel.
+
+use std::sync::Arc;
+
+use weave_ipam::allocator::Allocator;
+use weave_policy::document::Document;
+use weave_policy::gossip::Receipts;
+use weave_policy::records::Endpoint;
+use weave_policy::world::{LocalPort, World};
+use weave_types::address::IpNetwork;
+
+use super::{
+    Attempt, Context, DOCUMENTS_LOST, DOCUMENTS_TIMEOUT, DueReceipts, LABELS_TIMEOUT, Policy, PolicyOutput,
+    Snapshot, members,
+};
+use crate::Output;
+
+impl Policy {
+    /// Returns the documents from hosts. In Kubernetes none count, because they would get round its access control.
+    fn published(&self) -> impl Iterator<Item = &Arc<Document>> {
+        let all = if self.is_kubernetes {
+            None
+        } else {
+            Some(self.channel.records.documents())
+        };
+        all.into_iter().flatten().map(|published| published.document)
+    }
+
+    /// Returns the documents with rules, from all sources.
+    pub(super) fn policies(&self) -> impl Iterator<Item = &Arc<Document>> {
+        let all = self.cluster.documents().chain(self.published());
+        all.filter(|document| document.is_policy())
+    }
+
+    pub(super) fn has_policies(&self) -> bool {
+        self.policies().next().is_some()
+    }
+
+    /// Returns whether there is a policy, or a sandbox on this host.
+    pub(super) fn has_rules(&self) -> bool {
+        let mut local = self.ports.iter().filter_map(|(_, port)| port.workload());
+        self.has_policies() || local.any(|workload| workload.egress.is_some())
+    }
+
+    /// Returns whether the sources have delivered documents and labels. Until then the kernel keeps the rules that it has.
+    pub(super) fn knows_sources(&mut self, context: &Context<'_>) -> bool {
+        if self.directory.is_none()
+            || !self.ports.is_scanned()
+            || self.is_kubernetes && !self.cluster.is_known()
+        {
+            return false;
+        }
+        let now = context.time.now;
+        let is_alone = || context.mesh.membership(now).neighbours.is_empty();
+        let known_from = *self
+            .known_from
+            .get_or_insert_with(|| if is_alone() { now } else { now + DOCUMENTS_TIMEOUT });
+        let awaits_labels = now < known_from + LABELS_TIMEOUT
+            && !self.last.result.is_enabled
+            && self.has_policies()
+            && self.ports.iter().any(|(_, port)| port.is_unasked());
+        (self.channel.has_received || known_from <= now) && !awaits_labels
+    }
+
+    /// Returns a snapshot of everything that verdicts depend on.
+    pub(super) fn world(&self, context: &Context<'_>) -> World {
+        let cluster = &self.cluster;
+        let records = &self.channel.records;
+        let mut world = World::default();
+        world.host.clone_from(&self.host_addresses);
+        world.exempt.clone_from(&self.exemptions);
+        world.ipv6 = self.members.ipv6();
+        let managed = context.allocator.into_iter().flat_map(Allocator::managed);
+        world.subnets = managed.map(Into::into).collect();
+        world
+            .subnets
+            .extend(world.ipv6.map(|range| IpNetwork::V6(range.prefix())));
+        world.documents.extend(self.published().cloned());
+        let settled = cluster.fill(&mut world);
+        // A node tells of a new pod before the API server does. It cannot contradict the API server.
+        let counts =
+            |endpoint: &Endpoint| !settled.is_claimed_by(endpoint) && !cluster.has_addresses(endpoint);
+        for endpoint in self.members.remote_containers(context, records, counts) {
+            world.set_holder(&endpoint.addresses, cluster.holder(&endpoint).as_ref());
+            world.set_unfiltered(&endpoint.addresses, &endpoint.unfiltered);
+        }
+        self.members.add_unjoined(context, records, &mut world);
+        self.members.add_limited_hosts(self.own, records, &mut world);
+        for (ifindex, port) in self.ports.iter() {
+            let holder = port.endpoint.as_ref().and_then(|own| cluster.holder(own));
+            let addresses = port.addresses();
+            world.set_holder(&addresses, holder.as_ref());
+            world.set_unfiltered(&addresses, &self.others.unfiltered(&port.info));
+            if let Some((endpoint, address)) = port.endpoint.as_ref().zip(addresses.first()) {
+                let bound = endpoint
+                    .published
+                    .iter()
+                    .filter(|published| !published.is_pending());
+                world
+                    .published
+                    .extend(bound.map(|published| (*published, *address)));
+            }
+            let local = LocalPort {
+                workload: holder.map(|holder| holder.workload),
+                addresses,
+                netns_id: port.info.netns_id,
+                secondary: None,
+            };
+            world.ports.insert(ifindex, local);
+        }
+        self.add_secondary_ports(&mut world);
+        members::add_published_ports(context, records, &mut world);
+        // A container must not escape its rules by losing its labels, or the interface that has them.
+        let primary = self.ports.iter().map(|(_, port)| &port.info);
+        let mut all = primary.chain(self.others.ports.values().map(|(info, _)| info));
+        let is_unknown = |ifindex| {
+            world
+                .ports
+                .get(ifindex)
+                .is_some_and(|port| port.workload.is_none())
+        };
+        world.has_lost_labels = all.any(|info| info.was_restricted && is_unknown(&info.ifindex));
+        world.finish()
+    }
+
+    /// Has the current revision written to the kernel.
+    pub(super) fn enforce(&mut self, context: &Context<'_>, out: &mut Vec<Output>) {
+        let mut attempt = Attempt {
+            revision: self.revision,
+            at: context.time.now,
+            ..Attempt::default()
+        };
+        let receipts = self.channel.take_receipts();
+        if self.documents_lost {
+            attempt.result.is_enabled = true;
+            attempt.result.failure = Some(DOCUMENTS_LOST.to_owned());
+        } else if self.last.result.is_enabled || self.has_rules() {
+            let mut world = self.world(context);
+            self.follow_holders(context, &world);
+            attempt.quarantined = self.add_quarantines(context, &mut world);
+            attempt.world = Arc::new(world);
+            self.earlier = Arc::clone(&attempt.world);
+            out.push(Output::Policy(PolicyOutput::Enforce(Snapshot {
+                world: Arc::clone(&attempt.world),
+                ports: self.filtered_ports(),
+                interfaces: self.others.containers.clone(),
+                sources: self.sources.clone().unwrap_or_default().1,
+                is_first: !self.last.result.is_enabled,
+            })));
+            self.enforcing = Some((attempt, receipts));
+            return;
+        } else {
+            self.earlier = Arc::default();
+            self.follow_holders(context, &World::default());
+            if self.last.revision == 0 {
+                out.push(Output::Policy(PolicyOutput::Unused));
+            }
+        }
+        self.finish(attempt, receipts);
+    }
+
+    pub(super) fn finish(&mut self, attempt: Attempt, receipts: Receipts) {
+        let error = attempt.result.first_error();
+        if let Some(why) = error {
+            self.errors += 1;
+            if self.last.result.first_error() != error {
+                tracing::error!(error = %why, "cannot enforce network policy");
+            }
+        }
+        self.last = attempt;
+        self.confirm(receipts);
+    }
+
+    /// Queues receipts for records that the latest attempt covers.
+    pub(super) fn confirm(&mut self, mut receipts: Receipts) {
+        if !receipts.is_empty() {
+            receipts.retain_claims(|claim| self.last.world.agrees_with(claim));
+            self.receipts.push(DueReceipts {
+                receipts,
+                is_enforced: self.last.result.first_error().is_none(),
+            });
+        }
+    }
+}

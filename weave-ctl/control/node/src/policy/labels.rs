@@ -1,0 +1,78 @@
+//! Labels of this host's containers and pods.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use weave_ipam::operations::EXPOSE;
+use weave_names::entry::NameScope;
+use weave_names::names::Names;
+
+use super::{Context, Labelling, Policy, ports};
+use crate::Time;
+
+impl Policy {
+    pub(super) fn publish_containers(&mut self, time: Time) {
+        let records = &mut self.channel.records;
+        let published = if self.has_left {
+            records.forwards = false;
+            records.set_endpoints(time.unix_ms, std::iter::empty())
+        } else {
+            records.set_endpoints(time.unix_ms, self.ports.endpoints(&self.others))
+        };
+        if let Err(why) = published {
+            self.errors += 1;
+            tracing::warn!(error = %why, "cannot publish the labels of this host's containers");
+        }
+    }
+
+    pub(super) fn label(&mut self, context: &Context<'_>, ifindex: u32, labelling: Labelling) {
+        // The latest holder of an address wins. `since` is therefore set later than that of all earlier holders, even
+        // if the clocks of their hosts are ahead. Hosts that are not present lose anyway.
+        let port = self.ports.get(ifindex);
+        let addresses = port.map(ports::Port::addresses).unwrap_or_default();
+        let earlier = self.channel.records.remote_endpoints().filter(|(host, other)| {
+            other.addresses.iter().any(|address| addresses.contains(address))
+                && context.mesh.peer(*host).is_some()
+        });
+        let since = earlier
+            .map(|(_, other)| other.since.saturating_add(1))
+            .fold(context.time.unix_ms, u64::max);
+        self.ports.label(ifindex, labelling, since);
+        self.remember_port(ifindex);
+    }
+
+    /// Labels the ports of pods that are known by their addresses only.
+    pub(super) fn find_pods(&mut self, context: &Context<'_>) {
+        let found = self.ports.unlabelled().filter_map(|(ifindex, _, labelling)| {
+            let Labelling::PodAt(addresses) = labelling else {
+                return None;
+            };
+            let mut pod = self.cluster.endpoint_with(addresses)?;
+            pod.addresses.clone_from(addresses);
+            Some((ifindex, pod))
+        });
+        for (ifindex, pod) in Vec::from_iter(found) {
+            self.label(context, ifindex, Labelling::Known(pod));
+        }
+    }
+
+    /// Returns the addresses that this host and the containers of other hosts have been given. Those of Weave Net's hosts are
+    /// known only by their names.
+    pub(super) fn given_elsewhere(&self, context: &Context<'_>) -> BTreeSet<IpAddr> {
+        let mut given = self.host_addresses.clone();
+        if self.has_policies() {
+            given.extend(self.history.doubtful());
+        }
+        let records = &self.channel.records;
+        for endpoint in self.members.remote_containers(context, records, |_| true) {
+            given.extend(&endpoint.addresses);
+        }
+        for (id, state) in context.names.into_iter().flat_map(Names::names) {
+            let is_of_container = id.scope() == NameScope::WeaveNet && id.container() != "weave:extern";
+            if state.is_live() && (is_of_container || id.container() == EXPOSE) {
+                given.insert(id.ip());
+            }
+        }
+        given
+    }
+}
