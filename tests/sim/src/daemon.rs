@@ -421,7 +421,7 @@ impl World<Daemon> {
 
     /// Asks an admin to admit a host that has proved to know a token.
     pub(crate) fn apply(&mut self, admin: usize, applicant: (PublicKey, Fingerprint, Applicant)) {
-        self.tell(admin, Input::Applicant(ConnId::MAX, applicant));
+        self.tell(admin, Input::Applicant(ConnId(u64::MAX), applicant));
     }
 
     fn time(&self, node: usize) -> Time {

@@ -491,9 +491,9 @@ impl<P: Process> World<P> {
 }
 
 pub(super) fn conn_id(pipe: usize, side: usize) -> ConnId {
-    (pipe * 2 + side) as ConnId
+    ConnId((pipe * 2 + side) as u64)
 }
 
 pub(super) fn end_of(conn: ConnId) -> (usize, usize) {
-    (conn as usize / 2, conn as usize % 2)
+    (conn.0 as usize / 2, conn.0 as usize % 2)
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use weave_mesh::ConnId;
 use weave_mesh::core::{CompletedHandshake, Input};
 use weave_mesh::handshake::Features;
 use weave_mesh::message::{Envelope, Message};
@@ -67,7 +68,7 @@ fn forged_message(rng: &mut SmallRng) -> Message {
 }
 
 fn forged_input(rng: &mut SmallRng) -> Input {
-    let conn = rng.random_range(0..12);
+    let conn = ConnId(rng.random_range(0..12));
     let target = address(rng.random_range(0..20));
     match rng.random_range(0..14) {
         0 | 1 => Input::HandshakeDone(Box::new(CompletedHandshake {
@@ -190,7 +191,7 @@ fn false_input_does_not_corrupt_the_state() {
             let node = &mut world.nodes[0].process;
             node.mesh.handle(world.now, unix_time, input, &mut node.app);
             if rng.random() {
-                let conn = rng.random_range(0..12);
+                let conn = ConnId(rng.random_range(0..12));
                 while node.mesh.poll_send(conn, unix_time, &mut node.app).is_some() {}
             }
             node.mesh.handle(world.now, unix_time, Input::Tick, &mut node.app);

@@ -1,5 +1,6 @@
 //! Playback of what a neighbour has once sent, to check that today's node understands it.
 
+use weave_mesh::ConnId;
 use weave_mesh::core::{self as mesh, CompletedHandshake};
 use weave_mesh::crypto::SessionKey;
 use weave_mesh::handshake::Features;
@@ -21,7 +22,7 @@ impl World<Daemon> {
         let saved = self.open_disk(1);
         let mut node = Node::new(time, self.config(1, &[], &saved), saved).unwrap();
         let (features, bodies) = transcript.split_first().unwrap();
-        let conn = 1;
+        let conn = ConnId(1);
         let handshake = Handshake {
             mesh: CompletedHandshake {
                 conn,

@@ -129,5 +129,12 @@ pub mod token_bucket;
 pub mod udp;
 
 /// Local number of one TCP connection, or of one connection attempt that reached the handshake. Never reused within a
-/// process and never sent.
-pub type ConnId = u64;
+/// process and never sent, unlike the random [`handshake::Features::conn_id`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnId(pub u64);
+
+impl std::fmt::Display for ConnId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}

@@ -58,12 +58,12 @@ fn address(uid: u64) -> SocketAddr {
 }
 
 /// Returns the connection of a peer with the shared name on host `uid`. `claim` is `None` for Weave Net.
-fn handshake(conn: ConnId, uid: u64, claim: Option<Claim>, dialled: bool) -> Input {
+fn handshake(conn: u64, uid: u64, claim: Option<Claim>, dialled: bool) -> Input {
     let extra = claim.map_or_else(BTreeMap::new, |claim| BTreeMap::from(claim.features()));
     let remote = address(uid);
     Input::HandshakeDone(Box::new(CompletedHandshake {
         is_over_udp: false,
-        conn,
+        conn: ConnId(conn),
         outbound: dialled,
         dialled: dialled.then_some(remote),
         remote,
@@ -81,7 +81,7 @@ fn handshake(conn: ConnId, uid: u64, claim: Option<Claim>, dialled: bool) -> Inp
     }))
 }
 
-fn accept_peer(mesh: &mut Mesh, at: u64, conn: ConnId, claim: Claim) -> Vec<Output> {
+fn accept_peer(mesh: &mut Mesh, at: u64, conn: u64, claim: Claim) -> Vec<Output> {
     let input = handshake(conn, claim.uid, Some(claim), false);
     mesh.handle(seconds(at), 0, input, &mut NoChannels)
 }
@@ -121,8 +121,8 @@ fn clones_without_common_neighbours_are_detected() {
 }
 
 /// Returns the message about a name collision that was sent on a connection.
-fn sent_collision_report(mesh: &mut Mesh, conn: ConnId) -> Option<Message> {
-    std::iter::from_fn(|| mesh.poll_send(conn, 0, &mut NoChannels))
+fn sent_collision_report(mesh: &mut Mesh, conn: u64) -> Option<Message> {
+    std::iter::from_fn(|| mesh.poll_send(ConnId(conn), 0, &mut NoChannels))
         .filter_map(|body| Message::decode(&body).unwrap())
         .find(|message| matches!(message, Message::NameTaken(_)))
 }
@@ -137,7 +137,7 @@ fn deliver(mesh: &mut Mesh, at: u64, message: &Message) -> Vec<Output> {
         mesh.handle(seconds(at), 0, input, &mut NoChannels);
     }
     let input = Input::Received {
-        conn: 1,
+        conn: ConnId(1),
         message: message.clone(),
     };
     mesh.handle(seconds(at), 0, input, &mut NoChannels)
@@ -231,11 +231,10 @@ fn a_common_neighbour_informs_both_peers() {
         let mut third = third();
         assert!(added(&accept_peer(&mut third, 0, 1, resident)));
         let outputs = accept_peer(&mut third, 1, 2, newcomer);
-        let closed =
-            |o: &Output| matches!(o, Output::Close { conn: 2, reason } if reason.contains("names collision"));
+        let closed = |o: &Output| matches!(o, Output::Close { conn: ConnId(2), reason } if reason.contains("names collision"));
         assert!(!added(&outputs) && outputs.iter().any(closed), "{outputs:?}");
         let resident_stays = third.connection_to(PeerName::from_u64(SHARED).unwrap());
-        assert_eq!(resident_stays, Some(1), "nobody is kicked out");
+        assert_eq!(resident_stays, Some(ConnId(1)), "nobody is kicked out");
         let to_newcomer = final_message(&outputs).unwrap();
         let to_resident = sent_collision_report(&mut third, 1).unwrap();
         for (claim, message) in [(newcomer, to_newcomer), (resident, to_resident)] {
@@ -269,7 +268,15 @@ fn a_newcomer_yields_at_once_to_a_live_peer() {
         if sent_heartbeat {
             let conn = 1;
             let message = Message::Heartbeat;
-            third.handle(seconds(2), 0, Input::Received { conn, message }, &mut NoChannels);
+            third.handle(
+                seconds(2),
+                0,
+                Input::Received {
+                    conn: ConnId(conn),
+                    message,
+                },
+                &mut NoChannels,
+            );
         }
         let message = final_message(&accept_peer(&mut third, 3, 3, newcomer)).unwrap();
         let mut peer = mesh(SHARED, newcomer);

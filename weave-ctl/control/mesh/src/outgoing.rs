@@ -24,7 +24,7 @@ impl Mesh {
         let fits = bytes + AUTH_TAG_SIZE <= MAX_BODY;
         if !fits {
             self.statistics.counters.oversized += 1;
-            tracing::warn!(conn, bytes, "not sending a message larger than a frame may be");
+            tracing::warn!(%conn, bytes, "not sending a message larger than a frame may be");
         }
         fits
     }

@@ -203,12 +203,12 @@ mod tests {
             current: old.clone(),
             previous: None,
         }));
-        assert!(keyring.admit(1, &features, proofs()));
+        assert!(keyring.admit(ConnId(1), &features, proofs()));
         keyring.change(new).unwrap();
-        assert!(keyring.admit(2, &features, proofs()));
+        assert!(keyring.admit(ConnId(2), &features, proofs()));
         assert!(keyring.finish(false).is_err());
-        assert_eq!(keyring.finish(true).unwrap().1, [1, 2]);
-        assert!(!keyring.admit(3, &features, proofs()));
-        assert!(Keyring::new(None).admit(4, &features, None));
+        assert_eq!(keyring.finish(true).unwrap().1, [1, 2].map(ConnId));
+        assert!(!keyring.admit(ConnId(3), &features, proofs()));
+        assert!(Keyring::new(None).admit(ConnId(4), &features, None));
     }
 }

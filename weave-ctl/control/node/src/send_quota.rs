@@ -89,7 +89,7 @@ mod tests {
     fn connections_that_do_not_read_are_closed_when_others_wait() {
         let mut quota = SendQuota::default();
         let size = 10 << 20;
-        let begun = (0..200).filter(|conn| {
+        let begun = (0..200).map(ConnId).filter(|conn| {
             let room = quota.has_room(*conn);
             if room {
                 quota.add(Now::ZERO, *conn, size);
@@ -98,14 +98,14 @@ mod tests {
         });
         assert_eq!(begun.count(), 7);
         assert!(quota.stuck(Duration::from_secs(9)).is_empty());
-        quota.sent(Duration::from_secs(9), 3);
+        quota.sent(Duration::from_secs(9), ConnId(3));
         let stuck = quota.stuck(SEND_TIMEOUT);
-        assert_eq!(stuck, [0, 1, 2, 4, 5, 6]);
+        assert_eq!(stuck, [0, 1, 2, 4, 5, 6].map(ConnId));
         for conn in stuck {
             quota.remove(conn);
         }
         assert_eq!((quota.bytes, quota.take_waiting().len()), (0, 193));
-        quota.add(Now::ZERO, 7, size);
+        quota.add(Now::ZERO, ConnId(7), size);
         assert!(quota.stuck(SEND_TIMEOUT).is_empty(), "no connection waits");
     }
 }

@@ -129,7 +129,7 @@ impl Connections {
         Self {
             shared: Arc::new(shared),
             events,
-            next: 1 << 32,
+            next: ConnId(1 << 32),
             unstarted: BTreeMap::new(),
             live: BTreeMap::new(),
             udp: None,
@@ -179,7 +179,7 @@ impl Connections {
         if matches!(&accepted, Accepted::Peer(features) if features.dialect() == Dialect::Weave) {
             connected.reader.rely_on_heartbeats();
         }
-        self.next += 1;
+        self.next.0 += 1;
         let input = match accepted {
             Accepted::Stream(_) | Accepted::Applicant(..) if connected.is_over_udp() => return None,
             Accepted::Stream(ticket) => {

@@ -310,7 +310,7 @@ fn start_sleeve() -> engine::Engine {
     for peer in [2, 3] {
         let connection = sleeve::SleeveConnection {
             session_ids: None,
-            id: SessionId::Connection(peer.into()),
+            id: SessionId::Connection(weave_mesh::ConnId(peer.into())),
             remote: name(peer),
             session: None,
             strict_source: true,
@@ -333,7 +333,7 @@ fn start_sleeve() -> engine::Engine {
             },
         );
     }
-    let hop = |via: u8| sleeve::NextHop::Sleeve(SessionId::Connection(via.into()));
+    let hop = |via: u8| sleeve::NextHop::Sleeve(SessionId::Connection(weave_mesh::ConnId(via.into())));
     let tree = |from: Option<u8>, to: &[u8]| sleeve::FloodTree {
         from: from.map(name),
         hops: to.iter().map(|via| (name(*via), hop(*via))).collect(),

@@ -36,7 +36,7 @@ fn connections_are_refused_with_a_reason() {
     }
     assert!(matches!(
         &b.dial(4, 3, 3, addr(3))[..],
-        [.., Output::Added { conn: 4, .. }, Output::Ready { .. }]
+        [.., Output::Added { conn: ConnId(4), .. }, Output::Ready { .. }]
     ));
     assert_eq!(b.mesh.peers().count(), 2);
 }
@@ -55,7 +55,7 @@ fn the_connection_with_the_lower_uid_is_kept() {
             closed.iter().map(|c| (*c, text)).collect::<Vec<_>>()
         );
         let left = [50, 60].into_iter().find(|c| !closed.contains(c));
-        assert_eq!(b.mesh.connection_to(name(1)), left);
+        assert_eq!(b.mesh.connection_to(name(1)), left.map(ConnId));
         b.wait_until(2000);
         assert_eq!(b.mesh.peer(name(1)).is_some(), left.is_some());
         assert!(!outputs.contains(&Output::PeerRemoved(name(1))) || left.is_none());
@@ -86,7 +86,7 @@ fn connection_limit() {
     assert_eq!(reasons(&b.accept(2, 2)), [(2, "Connection limit reached (1)")]);
     assert!(b.mesh.peer(name(2)).is_none());
     b.input(Input::Closed {
-        conn: 1,
+        conn: ConnId(1),
         error: ConnectionError::other("gone"),
     });
     assert!(reasons(&b.accept(3, 2)).is_empty());
@@ -98,7 +98,7 @@ fn fixture_near_limit() -> Fixture {
     let mut b = Fixture::with_limit(8);
     for n in 1..=6 {
         b.accept(n, n);
-        b.input(Input::Established { conn: n });
+        b.input(Input::Established { conn: ConnId(n) });
         let others: Vec<u64> = match n {
             6 => vec![OWN],
             _ => (1..=5).filter(|m| *m != n).chain([OWN]).collect(),
@@ -131,15 +131,15 @@ fn connections_that_are_not_established_replace_no_neighbour() {
     }
     // A peer that returns, and one that knows no other peer.
     b.input(Input::Closed {
-        conn: 2,
+        conn: ConnId(2),
         error: ConnectionError::other("gone"),
     });
     b.wait_until(60_000);
     assert!(reasons(&b.accept(2000, 2)).iter().all(|(conn, _)| *conn != 2000));
-    b.input(Input::Established { conn: 2000 });
+    b.input(Input::Established { conn: ConnId(2000) });
     b.wait_until(80_000);
     assert!(reasons(&b.accept(2001, 7)).iter().all(|(conn, _)| *conn != 2001));
-    b.input(Input::Established { conn: 2001 });
+    b.input(Input::Established { conn: ConnId(2001) });
     assert!(b.mesh.connection_to(name(7)).is_some());
     assert_eq!(neighbours(&b), 6);
 }
@@ -149,7 +149,7 @@ fn addresses_of_known_peers() {
     let mut b = Fixture::new();
     b.connect(9);
     b.accept(1, 1);
-    b.input(Input::Established { conn: 1 });
+    b.input(Input::Established { conn: ConnId(1) });
     // A neighbour reports a connection with another peer.
     b.receive(
         1,
@@ -176,7 +176,7 @@ fn invented_peers_get_at_most_half_of_the_connections() {
         let mut handshake = Fixture::handshake(n, n, n, n);
         handshake.remote = SocketAddr::new(addr(99).ip(), 40_000);
         b.input(Input::HandshakeDone(Box::new(handshake)));
-        b.input(Input::Established { conn: n });
+        b.input(Input::Established { conn: ConnId(n) });
         assert!(b.mesh.own().unwrap().connections.len() <= 8);
         assert!(
             b.mesh.connection_to(name(6)).is_some(),
@@ -191,11 +191,11 @@ fn a_closed_connection_is_removed_everywhere() {
     let mut b = Fixture::with_neighbours(2);
     let version = b.mesh.own().unwrap().version;
     let outputs = b.input(Input::Closed {
-        conn: 1,
+        conn: ConnId(1),
         error: ConnectionError::other("reset"),
     });
     assert!(outputs.contains(&Output::Removed {
-        conn: 1,
+        conn: ConnId(1),
         remote: name(1)
     }));
     assert!(outputs.contains(&Output::PeerRemoved(name(1))), "at once");
@@ -204,7 +204,7 @@ fn a_closed_connection_is_removed_everywhere() {
     assert_eq!(b.mesh.termination_count(), 1);
     assert!(
         b.input(Input::Closed {
-            conn: 1,
+            conn: ConnId(1),
             error: ConnectionError::other("again")
         })
         .is_empty()
@@ -220,7 +220,7 @@ fn a_remote_that_does_not_read_is_disconnected() {
     let mut closed = Vec::new();
     for _ in 0..=MAX_MESSAGES {
         let control = Input::Send {
-            conn: 1,
+            conn: ConnId(1),
             message: Message::OverlayControl {
                 index: 0,
                 tag: 1,

@@ -43,7 +43,7 @@ fn unicasts_are_forwarded_byte_for_byte() {
     let mut body = unicast("x", 1, 2, b"data").encode();
     body.extend(b"bytes after the last value");
     b.receive(1, Message::decode(&body).unwrap().unwrap());
-    assert_eq!(b.mesh.poll_send(2, 7, &mut b.test_channel), Some(body));
+    assert_eq!(b.mesh.poll_send(ConnId(2), 7, &mut b.test_channel), Some(body));
     for (from, to) in [(OWN, 2), (1, 1), (1, 77)] {
         b.receive(1, unicast("x", from, to, b""));
     }
@@ -111,7 +111,7 @@ fn relayed_messages_cannot_close_a_connection() {
 fn overlay_control_messages_are_sent_and_received() {
     let mut b = Fixture::with_neighbours(1);
     b.input(Input::Send {
-        conn: 1,
+        conn: ConnId(1),
         message: Message::OverlayControl {
             index: 1,
             tag: 3,
@@ -119,7 +119,7 @@ fn overlay_control_messages_are_sent_and_received() {
         },
     });
     assert_eq!(
-        b.mesh.poll_send(1, 7, &mut b.test_channel),
+        b.mesh.poll_send(ConnId(1), 7, &mut b.test_channel),
         Some(vec![7, 1, 3, 5, 0x9e])
     );
     let control = Message::OverlayControl {
@@ -130,7 +130,7 @@ fn overlay_control_messages_are_sent_and_received() {
     assert_eq!(
         b.receive(1, control),
         [Output::OverlayControlReceived {
-            conn: 1,
+            conn: ConnId(1),
             index: 0,
             tag: 0,
             data: vec![]

@@ -183,8 +183,11 @@ impl Fixture {
         self.mesh.handle(self.now, 7, input, &mut self.test_channel)
     }
 
-    fn receive(&mut self, conn: ConnId, message: Message) -> Vec<Output> {
-        self.input(Input::Received { conn, message })
+    fn receive(&mut self, conn: u64, message: Message) -> Vec<Output> {
+        self.input(Input::Received {
+            conn: ConnId(conn),
+            message,
+        })
     }
 
     /// Handles all ticks until `millis` milliseconds after the start.
@@ -199,9 +202,9 @@ impl Fixture {
         outputs
     }
 
-    fn handshake(conn: ConnId, peer: u64, uid: u64, conn_uid: u64) -> CompletedHandshake {
+    fn handshake(conn: u64, peer: u64, uid: u64, conn_uid: u64) -> CompletedHandshake {
         CompletedHandshake {
-            conn,
+            conn: ConnId(conn),
             outbound: false,
             dialled: None,
             remote: SocketAddr::new(addr(peer).ip(), 40_000),
@@ -221,11 +224,11 @@ impl Fixture {
     }
 
     /// Accepts a connection from peer `n` with UID `n`.
-    fn accept(&mut self, conn: ConnId, n: u64) -> Vec<Output> {
+    fn accept(&mut self, conn: u64, n: u64) -> Vec<Output> {
         self.input(Input::HandshakeDone(Box::new(Self::handshake(conn, n, n, conn))))
     }
 
-    fn dial(&mut self, conn: ConnId, n: u64, uid: u64, target: SocketAddr) -> Vec<Output> {
+    fn dial(&mut self, conn: u64, n: u64, uid: u64, target: SocketAddr) -> Vec<Output> {
         let handshake = CompletedHandshake {
             outbound: true,
             dialled: Some(target),
@@ -247,15 +250,15 @@ impl Fixture {
         })
     }
 
-    fn sent(&mut self, conn: ConnId) -> Vec<Message> {
-        std::iter::from_fn(|| self.mesh.poll_send(conn, 7, &mut self.test_channel))
+    fn sent(&mut self, conn: u64) -> Vec<Message> {
+        std::iter::from_fn(|| self.mesh.poll_send(ConnId(conn), 7, &mut self.test_channel))
             .map(|body| Message::decode(&body).unwrap().unwrap())
             .collect()
     }
 
     /// Takes and formats the messages sent on a connection. A topology record is written as
     /// `NAMEvVERSION[CONNECTIONS]`, with names in hex; `!` marks an established connection, `?` a pending one.
-    fn sent_as_text(&mut self, conn: ConnId) -> Vec<String> {
+    fn sent_as_text(&mut self, conn: u64) -> Vec<String> {
         self.sent(conn).iter().map(show).collect()
     }
 
@@ -264,7 +267,7 @@ impl Fixture {
         let mut fixture = Self::new();
         for peer in 1..=n {
             fixture.accept(peer, peer);
-            fixture.input(Input::Established { conn: peer });
+            fixture.input(Input::Established { conn: ConnId(peer) });
             fixture.receive(peer, topology(&[summary(peer, peer, 1, &[OWN])]));
         }
         fixture.wait_until(3000);
@@ -325,14 +328,14 @@ fn show(message: &Message) -> String {
     }
 }
 
-fn reasons(outputs: &[Output]) -> Vec<(ConnId, &str)> {
+fn reasons(outputs: &[Output]) -> Vec<(u64, &str)> {
     let close = |o: &'_ Output| matches!(o, Output::Close { .. });
     outputs
         .iter()
         .filter(|o| close(o))
         .filter_map(|o| {
             if let Output::Close { conn, reason } = o {
-                Some((*conn, reason.as_str()))
+                Some((conn.0, reason.as_str()))
             } else {
                 None
             }
@@ -384,9 +387,12 @@ fn dialled(outputs: &[Output]) -> Vec<SocketAddr> {
 }
 
 impl Fixture {
-    fn lose_connection(&mut self, conn: ConnId) -> Vec<Output> {
+    fn lose_connection(&mut self, conn: u64) -> Vec<Output> {
         let error = ConnectionError::other("this host has another address");
-        let mut outputs = self.input(Input::Closed { conn, error });
+        let mut outputs = self.input(Input::Closed {
+            conn: ConnId(conn),
+            error,
+        });
         let until = self.now + Duration::from_secs(1);
         outputs.extend(self.wait_until(until.as_millis() as u64));
         outputs

@@ -9,7 +9,7 @@ fn partial(count: u64, links: impl Fn(u64) -> Vec<u64>) -> Fixture {
     b.mesh.set_full_mesh_limit(2);
     for peer in 1..=count {
         b.accept(peer, peer);
-        b.input(Input::Established { conn: peer });
+        b.input(Input::Established { conn: ConnId(peer) });
     }
     let record = |peer: u64| {
         let own = (peer <= count).then_some(OWN);
@@ -28,7 +28,7 @@ fn circle(peer: u64) -> Vec<u64> {
 }
 
 /// Returns the connections that have been released since the last call.
-fn released(b: &mut Fixture) -> Vec<ConnId> {
+fn released(b: &mut Fixture) -> Vec<u64> {
     let all = 1..=15;
     all.filter(|conn| b.sent(*conn).contains(&Message::Release))
         .collect()

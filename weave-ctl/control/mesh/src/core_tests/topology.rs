@@ -14,12 +14,12 @@ fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
             [
                 Output::ShortIdsChanged,
                 Output::Added {
-                    conn: 1,
+                    conn: ConnId(1),
                     conn_uid: 1,
                     outbound: false,
                     ..
                 },
-                Output::Ready { conn: 1 }
+                Output::Ready { conn: ConnId(1) }
             ]
         ),
         "{outputs:?}"
@@ -28,7 +28,7 @@ fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
     assert!(b.wait_until(99).is_empty(), "data goes nowhere yet");
     assert_eq!(
         b.wait_until(100),
-        [Output::Ready { conn: 1 }],
+        [Output::Ready { conn: ConnId(1) }],
         "with the new routes"
     );
     assert_eq!(
@@ -36,8 +36,8 @@ fn a_new_neighbour_receives_the_full_state_and_others_an_update() {
         ["topology 1v0[] 10v1[1?]"],
         "ourselves and the remote, once"
     );
-    b.input(Input::Established { conn: 1 });
-    b.input(Input::Established { conn: 1 });
+    b.input(Input::Established { conn: ConnId(1) });
+    b.input(Input::Established { conn: ConnId(1) });
     b.wait_until(3000);
     assert_eq!(b.sent_as_text(1), ["topology 10v2[1!]"]);
 }
@@ -52,7 +52,7 @@ fn a_reachable_neighbour_receives_the_full_state_only_after_a_restart() {
     b.accept(2, 2);
     assert_eq!(b.sent_as_text(2), [""; 0]);
     b.input(Input::Closed {
-        conn: 2,
+        conn: ConnId(2),
         error: ConnectionError::other("x"),
     });
     b.input(Input::HandshakeDone(Box::new(Fixture::handshake(3, 2, 22, 3))));
@@ -175,7 +175,7 @@ fn a_large_topology_is_sent_in_several_messages() {
     b.accept(5000, 2000);
     let mut peers = 0;
     let mut messages = 0;
-    while let Some(body) = b.mesh.poll_send(5000, 7, &mut b.test_channel) {
+    while let Some(body) = b.mesh.poll_send(ConnId(5000), 7, &mut b.test_channel) {
         assert!(body.len() <= 5 << 20, "{}", body.len());
         if let Some(Message::Gossip(e)) = Message::decode(&body)
             .unwrap()

@@ -4,7 +4,7 @@ use super::*;
 
 const HUB: u64 = 1;
 const PEER: u64 = 0x20;
-const OVER_UDP: ConnId = 5;
+const OVER_UDP: u64 = 5;
 
 fn punched() -> SocketAddr {
     "198.51.100.1:4000".parse().unwrap()
@@ -22,7 +22,7 @@ fn report(fixture: &mut Fixture, address: Option<SocketAddr>) {
     });
 }
 
-fn complete_dial(fixture: &mut Fixture, conn: ConnId) {
+fn complete_dial(fixture: &mut Fixture, conn: u64) {
     fixture.input(Input::HandshakeDone(Box::new(CompletedHandshake {
         outbound: true,
         dialled: Some(punched()),
@@ -35,7 +35,7 @@ fn complete_dial(fixture: &mut Fixture, conn: ConnId) {
 fn relayed() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.accept(1, HUB);
-    fixture.input(Input::Established { conn: 1 });
+    fixture.input(Input::Established { conn: ConnId(1) });
     let records = [summary(HUB, HUB, 1, &[OWN, PEER]), summary(PEER, PEER, 1, &[HUB])];
     fixture.receive(1, topology(&records));
     fixture
@@ -46,7 +46,7 @@ fn connected() -> Fixture {
     report(&mut fixture, Some(punched()));
     complete_dial(&mut fixture, OVER_UDP);
     fixture.wait_until(1000);
-    assert_eq!(fixture.mesh.connection_to(name(PEER)), Some(OVER_UDP));
+    assert_eq!(fixture.mesh.connection_to(name(PEER)), Some(ConnId(OVER_UDP)));
     fixture
 }
 
@@ -94,9 +94,9 @@ fn a_connection_ends_when_the_topology_shows_a_restart() {
 fn tcp_wins_in_either_order() {
     let mut fixture = connected();
     fixture.accept(9, PEER);
-    assert_eq!(fixture.mesh.connection_to(name(PEER)), Some(9));
+    assert_eq!(fixture.mesh.connection_to(name(PEER)), Some(ConnId(9)));
     complete_dial(&mut fixture, 2);
-    assert_eq!(fixture.mesh.connection_to(name(PEER)), Some(9));
+    assert_eq!(fixture.mesh.connection_to(name(PEER)), Some(ConnId(9)));
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_saved_address_is_dialled_and_has_to_be_validated_again() {
     assert_eq!(dials(&fixture.wait_until(500)), 1);
     complete_dial(&mut fixture, OVER_UDP);
     fixture.wait_until(10_000);
-    assert_eq!(fixture.mesh.connection_to(name(PEER)), Some(OVER_UDP));
+    assert_eq!(fixture.mesh.connection_to(name(PEER)), Some(ConnId(OVER_UDP)));
     fixture.wait_until(10_500);
     assert_eq!(fixture.mesh.connection_to(name(PEER)), None);
 }

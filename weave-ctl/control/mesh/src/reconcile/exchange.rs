@@ -267,7 +267,7 @@ impl Mesh {
         let packet = match Packet::decode(payload) {
             Ok(packet) => packet,
             Err(error) => {
-                tracing::debug!(conn, %error, "skipping a reconcile message");
+                tracing::debug!(%conn, %error, "skipping a reconcile message");
                 self.statistics.counters.reconcile_skipped += 1;
                 return;
             }

@@ -226,7 +226,7 @@ impl Adapter {
 
     /// Handles expired timers.
     pub(crate) fn tick(&mut self, now: Now, mesh: &Mesh) {
-        let due = self.timers.range(..=(now, ConnId::MAX));
+        let due = self.timers.range(..=(now, ConnId(u64::MAX)));
         let due = Vec::from_iter(due.map(|(_, conn)| *conn));
         for conn in due {
             self.drive(now, mesh, conn, |switch| switch.tick(now));

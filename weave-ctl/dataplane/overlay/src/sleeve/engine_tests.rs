@@ -120,13 +120,13 @@ impl Host {
     }
 
     /// Connects two hosts by a veth pair and by connection number `conn`.
-    async fn connect(&self, other: &Self, conn: ConnId, sealed: bool) {
+    async fn connect(&self, other: &Self, conn: u64, sealed: bool) {
         let headers = Headers { ipv6: false, sealed };
         self.connect_over(other, conn, headers).await;
     }
 
     /// Connects two hosts as [`Host::connect`] does, over IPv4 or IPv6.
-    async fn connect_over(&self, other: &Self, conn: ConnId, headers: Headers) {
+    async fn connect_over(&self, other: &Self, conn: u64, headers: Headers) {
         let ours = format!("v{conn}");
         let near = self.ns.clone();
         let far = other.ns.clone();
@@ -148,7 +148,7 @@ impl Host {
             });
             let connection = SleeveConnection {
                 session_ids: None,
-                id: SessionId::Connection(conn),
+                id: SessionId::Connection(ConnId(conn)),
                 remote: remote.name,
                 session,
                 strict_source: true,
@@ -214,10 +214,10 @@ impl Host {
     }
 
     /// Sends a special frame in the host's namespace, as the daemon does.
-    async fn send(&self, conn: ConnId, special: SpecialFrame) -> std::io::Result<()> {
+    async fn send(&self, conn: u64, special: SpecialFrame) -> std::io::Result<()> {
         let engine = Arc::clone(&self.engine);
         self.ns
-            .run(move || engine.send(SessionId::Connection(conn), special))
+            .run(move || engine.send(SessionId::Connection(ConnId(conn)), special))
             .await
             .unwrap()
     }
@@ -235,8 +235,8 @@ impl Host {
         }
     }
 
-    async fn wait_event(&self, (conn, event): (ConnId, PathEvent)) {
-        let event = (SessionId::Connection(conn), event);
+    async fn wait_event(&self, (conn, event): (u64, PathEvent)) {
+        let event = (SessionId::Connection(ConnId(conn)), event);
         self.wait_for(&format!("{event:?}"), |host| {
             host.events.lock().unwrap().contains(&event)
         })
@@ -258,9 +258,9 @@ async fn move_interface(from: &Netns, to: &Netns, dev: &str) {
 
 /// Builds forwarding tables. `unicast` has the connection for each destination; `floods` has, for each origin of
 /// broadcasts, the neighbours that get a copy.
-fn tables(peers: &[&Host], unicast: &[(&Host, ConnId)], floods: &[(&Host, &[(&Host, ConnId)])]) -> Tables {
-    let hop = |conn: &ConnId| NextHop::Sleeve(SessionId::Connection(*conn));
-    let hops = |to: &[(&Host, ConnId)]| to.iter().map(|(host, conn)| (host.name, hop(conn))).collect();
+fn tables(peers: &[&Host], unicast: &[(&Host, u64)], floods: &[(&Host, &[(&Host, u64)])]) -> Tables {
+    let hop = |conn: &u64| NextHop::Sleeve(SessionId::Connection(ConnId(*conn)));
+    let hops = |to: &[(&Host, u64)]| to.iter().map(|(host, conn)| (host.name, hop(conn))).collect();
     Tables {
         known: peers.iter().map(|host| host.name).collect::<HashSet<_>>(),
         unicast: unicast
@@ -279,7 +279,7 @@ fn tables(peers: &[&Host], unicast: &[(&Host, ConnId)], floods: &[(&Host, &[(&Ho
 }
 
 /// Returns the address of one end of a connection's veth pair.
-fn underlay_address(ipv6: bool, conn: ConnId, end: u8) -> IpAddr {
+fn underlay_address(ipv6: bool, conn: u64, end: u8) -> IpAddr {
     if ipv6 {
         Ipv6Addr::new(0x2001, 0xdb8, 0, conn as u16, 0, 0, 0, end.into()).into()
     } else {
@@ -401,7 +401,7 @@ async fn a_smaller_path_mtu_is_reported_to_daemon_and_containers() {
             remote,
             limits,
         };
-        host.engine.update(SessionId::Connection(1), state);
+        host.engine.update(SessionId::Connection(ConnId(1)), state);
     }
     let (ok, text) = a.command("ping", "-M do -c 1 -w 10 -s 1386 10.9.0.2").await;
     assert!(!ok && text.contains("mtu") && text.contains("1314"), "{text}");
@@ -425,7 +425,7 @@ async fn frames_are_relayed_by_a_third_peer() {
             .set_tables(tables(&all, &[(&relay, 1), (&b, 1)], &[(&a, &[(&relay, 1)])]));
         b.engine
             .set_tables(tables(&all, &[(&relay, 2), (&a, 2)], &[(&b, &[(&relay, 2)])]));
-        let floods: &[(&Host, &[(&Host, ConnId)])] =
+        let floods: &[(&Host, &[(&Host, u64)])] =
             &[(&a, &[(&b, 2)]), (&b, &[(&a, 1)]), (&relay, &[(&a, 1), (&b, 2)])];
         relay.engine.set_tables(tables(&all, &[(&a, 1), (&b, 2)], floods));
         for host in all {
@@ -532,7 +532,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
     b.engine.add(
         SleeveConnection {
             session_ids: None,
-            id: SessionId::Connection(9),
+            id: SessionId::Connection(ConnId(9)),
             remote: absent_peer,
             session,
             strict_source: false,
@@ -582,7 +582,7 @@ async fn malformed_and_forged_datagrams_are_dropped() {
             .lock()
             .unwrap()
             .iter()
-            .all(|(conn, _)| *conn == SessionId::Connection(1))
+            .all(|(conn, _)| *conn == SessionId::Connection(ConnId(1)))
     );
     assert_eq!(b.engine.error(), None);
 }
@@ -604,7 +604,7 @@ async fn unencrypted_data_from_another_address_is_dropped() {
         },
     };
     let moved = IpAddr::from([192, 0, 1, 7]);
-    a.engine.update(SessionId::Connection(1), state(moved));
+    a.engine.update(SessionId::Connection(ConnId(1)), state(moved));
     let (ok, _) = a.command("ping", "-c 1 -W 0.2 10.9.0.2").await;
     assert!(!ok);
     b.wait_for("the drop", |b| b.engine.counters().drop_wrong_source > 0)

@@ -296,7 +296,7 @@ mod tests {
     fn a_next_hop_does_not_retain_a_replaced_tunnel_in_slot_zero() {
         let mut table = adopted(&[(0, 7)]);
         let hops = [(REMOTE, 0)].into();
-        table.take_over(GRACE, (REMOTE, 0), Owner::WeaveNet(ConnId::MIN));
+        table.take_over(GRACE, (REMOTE, 0), Owner::WeaveNet(ConnId(u64::MIN)));
         table.expire(GRACE, &hops, GRACE);
         assert_eq!(slots(&table), [0]);
         table.expire(2 * GRACE, &hops, GRACE);

@@ -98,7 +98,7 @@ impl Mesh {
         let records = match topology::decode(payload) {
             Ok(records) => records,
             Err(error) => {
-                tracing::debug!(conn, %error, "skipping records of the topology");
+                tracing::debug!(%conn, %error, "skipping records of the topology");
                 self.statistics.counters.reconcile_skipped += 1;
                 return BTreeSet::new();
             }

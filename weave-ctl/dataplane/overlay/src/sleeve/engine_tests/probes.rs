@@ -18,10 +18,10 @@ impl Host {
             .await;
     }
 
-    fn set_relays(&self, relays: &[(&Self, ConnId)]) {
+    fn set_relays(&self, relays: &[(&Self, u64)]) {
         let relays = relays
             .iter()
-            .map(|(host, conn)| (host.name, SessionId::Connection(*conn)));
+            .map(|(host, conn)| (host.name, SessionId::Connection(ConnId(*conn))));
         self.engine.set_tables(Tables {
             relays: relays.collect(),
             ..Tables::default()
@@ -82,7 +82,7 @@ async fn a_probe_is_as_long_as_a_frame_and_passes_the_socket_for_nat_t() {
         };
         b.engine = b.ns.run(open).await.unwrap();
 
-        let id = SessionId::Connection(1);
+        let id = SessionId::Connection(ConnId(1));
         let mtu = 1500 - headers.mtu_overhead();
         a.probe(id, Route::Udp(far), padded(mtu)).await;
         b.wait_probe(id, Route::Udp(near)).await;
@@ -161,7 +161,7 @@ async fn floods_through_a_relay_are_traffic_only_for_the_relay() {
         hops: vec![(b.name, NextHop::Sleeve(id))],
     };
     a.engine.set_tables(Tables {
-        relays: [(b.name, SessionId::Connection(1))].into(),
+        relays: [(b.name, SessionId::Connection(ConnId(1)))].into(),
         floods: [(a.name, tree)].into(),
         ..Tables::default()
     });
