@@ -378,7 +378,7 @@ impl Overlays {
         }
         let lost = |(index, underlay): (&u32, &Underlay)| {
             let link = find(links, *index)?;
-            (underlay.xdp.mode != "off" && !link.xdp).then(|| (*index, underlay.name.clone()))
+            (underlay.xdp.is_attached() && !link.xdp).then(|| (*index, underlay.name.clone()))
         };
         let lost: Vec<(u32, String)> = datapath.underlays().iter().filter_map(lost).collect();
         for (index, name) in lost {

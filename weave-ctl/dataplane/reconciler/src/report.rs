@@ -252,7 +252,7 @@ fn open_vswitch(backend: &ovs::OpenVswitch) -> OpenVswitch {
 /// Fills in the fields about BPF programs and maps.
 fn add_programs(fast: &mut FastDatapath, datapath: &Datapath, now: Now) {
     let first = datapath.underlays().values().next();
-    let xdp = first.map(|first| (first.xdp.mode, first.xdp.reason.as_str()));
+    let xdp = first.map(|first| (first.xdp.mode(), first.xdp.reason.as_str()));
     let (mode, reason) = xdp.unwrap_or(("off", "no underlay interface in use yet"));
     fast.xdp = weave_api_types::Xdp {
         mode: mode.to_owned(),

@@ -23,12 +23,26 @@ struct Setup {
 /// State of XDP on one interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct XdpStatus {
-    /// `native`, `generic` or `off`.
-    pub mode: &'static str,
+    /// One of [`MODES`], if the program is attached.
+    mode: Option<&'static str>,
     /// Reason why XDP is off, or tasks of the program.
     pub reason: String,
     /// The program relays packets between other peers.
     pub(crate) relays: bool,
+}
+
+impl XdpStatus {
+    /// Returns whether the program is attached.
+    #[must_use]
+    pub fn is_attached(&self) -> bool {
+        self.mode.is_some()
+    }
+
+    /// Returns `native`, `generic` or `off`.
+    #[must_use]
+    pub fn mode(&self) -> &'static str {
+        self.mode.unwrap_or("off")
+    }
 }
 
 /// Drivers on which native XDP keeps the offloads that TCP needs. Virtual drivers disable some: veth disables
@@ -111,7 +125,7 @@ pub(crate) fn attach(
     wanted: XdpPolicy,
 ) -> XdpStatus {
     let off = |reason: String| XdpStatus {
-        mode: "off",
+        mode: None,
         reason,
         relays: false,
     };
@@ -140,7 +154,7 @@ pub(crate) fn attach(
         "drops VXLAN packets of unknown senders"
     };
     XdpStatus {
-        mode: name,
+        mode: Some(name),
         reason: reason.to_owned(),
         relays,
     }

@@ -27,7 +27,7 @@ impl Datapath {
         }
         let xdp = self.attach_xdp(name, ifindex)?;
         tracing::info!(
-            interface = %name, mode = %self.mode, xdp = %xdp.mode, xdp_reason = %xdp.reason,
+            interface = %name, mode = %self.mode, xdp = %xdp.mode(), xdp_reason = %xdp.reason,
             "Underlay interface attached"
         );
         let underlay = Underlay {
