@@ -19,9 +19,18 @@ const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
 /// Attributes with the IPv4 address, IPv6 address and port of a source, and of a destination.
-const ENDS: [[u16; 3]; 2] = [[1, 3, 2], [2, 4, 3]];
+const ENDS: [[u16; 3]; 2] = [
+    [CTA_IP_V4_SRC, CTA_IP_V6_SRC, CTA_PROTO_SRC_PORT],
+    [CTA_IP_V4_DST, CTA_IP_V6_DST, CTA_PROTO_DST_PORT],
+];
 /// `struct nfgenmsg`, which precedes the attributes, for all address families.
 const ALL_FAMILIES: [u8; 4] = [0; 4];
 
