@@ -37,7 +37,7 @@ struct Cli {
 enum Task {
     /// Install missing requirements on this machine: Debian packages, a compiler for BPF, bpf-linker
     Setup {
-        /// Also install dnsperf and dnsmasq for `bench dns`
+        /// Also install the clients and servers of `bench dns` and `bench docker`
         #[arg(long)]
         bench: bool,
         /// Also install Kubernetes for the lab, into ~/.cache/weave-kubernetes [default: conda-forge if possible]

@@ -83,7 +83,12 @@ pub const CNI: [(&str, &str); 2] = [
     ("curl", "curl"),
 ];
 /// Programs that only measurements need, installed by `cargo xtask setup --bench`.
-pub const BENCH: [(&str, &str); 2] = [("dnsperf", "dnsperf"), ("dnsmasq", "dnsmasq-base")];
+pub const BENCH: [(&str, &str); 4] = [
+    ("dnsperf", "dnsperf"),
+    ("dnsmasq", "dnsmasq-base"),
+    ("nginx", "nginx"),
+    ("wrk", "wrk"),
+];
 /// Services contained in these packages. They stay disabled, as the user has not asked for them.
 const SERVICES: [(&str, &[&str]); 9] = [
     ("docker.io", &["docker.service", "docker.socket"]),

@@ -102,6 +102,8 @@ enum BenchCommand {
     /// Measure scrapes of the metrics of a peer with many neighbours and DNS names
     Metrics(bench::metrics::Arguments),
     /// Measure the start of containers with and without the proxy, and of many at once
+    Proxy(bench::proxy::Arguments),
+    /// Compare weave with a Docker bridge and Swarm's overlay: starts of containers, lookups, HTTP and TCP
     Docker(bench::docker::Arguments),
     /// Measure weave and Nebula behind NAT routers: direct pairs, time until then, throughput
     Nat(bench::nat::Arguments),
@@ -139,6 +141,7 @@ fn main() -> ExitCode {
             BenchCommand::Nat(arguments) => bench::nat::run(&arguments),
             BenchCommand::Dns(arguments) => bench::dns::run(&arguments),
             BenchCommand::Services(arguments) => bench::services::run(&arguments),
+            BenchCommand::Proxy(arguments) => bench::proxy::run(&arguments),
             BenchCommand::Docker(arguments) => bench::docker::run(&arguments),
         },
         Task::Bench { arguments, .. } => bench::run(&arguments),

@@ -182,7 +182,8 @@ fn path(path: &Path) -> Result<String> {
     Ok(path.to_str().context("the path is not UTF-8")?.to_owned())
 }
 
-fn dnsmasq(host: &Host, listen: &str, extra_args: &[&str]) -> Result<Background> {
+/// Starts dnsmasq on an address, and waits until it listens.
+pub(super) fn dnsmasq(host: &Host, listen: &str, extra_args: &[&str]) -> Result<Background> {
     let listen = format!("--listen-address={listen}");
     let common_args = [
         "dnsmasq",
@@ -336,7 +337,7 @@ fn latency(line: &str) -> Option<f64> {
 }
 
 /// Parses the number after a label.
-fn number(text: &str, label: &str) -> Result<f64> {
+pub(super) fn number(text: &str, label: &str) -> Result<f64> {
     let (_, rest) = text
         .split_once(label)
         .with_context(|| format!("no \"{label}\" in {text}"))?;

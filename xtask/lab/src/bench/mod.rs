@@ -19,6 +19,7 @@ mod paths;
 pub mod pingpong;
 pub mod policy;
 pub mod programs;
+pub mod proxy;
 mod report;
 mod rivals;
 pub mod scale;

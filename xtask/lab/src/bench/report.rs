@@ -136,7 +136,7 @@ pub fn tcp_ratio(path: &Series, base: &Series) -> Spread {
 }
 
 /// Formats a number with three significant digits.
-fn format_number(value: f64) -> String {
+pub fn format_number(value: f64) -> String {
     match value {
         v if v >= 100.0 => format!("{v:.0}"),
         v if v >= 10.0 => format!("{v:.1}"),

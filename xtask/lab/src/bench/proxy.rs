@@ -1,4 +1,4 @@
-//! `cargo xtask bench docker`: start times of containers with and without the Docker API proxy, and many starts at
+//! `cargo xtask bench proxy`: start times of containers with and without the Docker API proxy, and many starts at
 //! once.
 //!
 //! The same engine without the proxy serves as reference. Both are measured alternately.
@@ -40,7 +40,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         return Ok(());
     }
     println!("{}", super::machine()?);
-    let lab = super::paths::for_benchmark(Plan::mesh(1)).build("bench-docker")?;
+    let lab = super::paths::for_benchmark(Plan::mesh(1)).build("bench-proxy")?;
     let host = lab.host(1)?;
     let engine = Engine::start(host)?;
     let dns = ["--dns-listen-address=172.17.0.1:53", "--resolv-conf=/dev/null"];

@@ -1,0 +1,52 @@
+//! The results of all rounds, as a Markdown table.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::figure::Figure;
+use super::network::Kind;
+use crate::bench::report::{format_number, spread};
+
+/// Values of each cell, by round.
+#[derive(Default)]
+pub struct Table(BTreeMap<(Figure, Kind), Vec<f64>>);
+
+impl Table {
+    /// Adds the result of a round, if there is one.
+    pub fn add(&mut self, figure: Figure, kind: Kind, value: Option<f64>) {
+        self.0.entry((figure, kind)).or_default().extend(value);
+    }
+
+    fn values(&self, figure: Figure, kind: Kind) -> &[f64] {
+        self.0.get(&(figure, kind)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the median, and for weave the median ratios to Docker's own networks.
+    fn cell(&self, figure: Figure, kind: Kind) -> String {
+        let values = self.values(figure, kind);
+        if values.is_empty() {
+            return String::new();
+        }
+        let median = format_number(spread(values.iter().copied()).median);
+        if !kind.is_weave() {
+            return median;
+        }
+        let [to_bridge, to_swarm] = [Kind::Bridge, Kind::Swarm].map(|base| {
+            let rounds = values.iter().zip(self.values(figure.baseline(), base));
+            spread(rounds.map(|(value, base)| value / base)).median
+        });
+        format!("{median} ({to_bridge:.2}, {to_swarm:.2})")
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "| | {} |", Kind::ALL.map(Kind::name).join(" | "))?;
+        writeln!(f, "|---|{}", "---|".repeat(Kind::ALL.len()))?;
+        for figure in Figure::ALL {
+            let cells = Kind::ALL.map(|kind| self.cell(figure, kind));
+            writeln!(f, "| {} | {} |", figure.name(), cells.join(" | "))?;
+        }
+        Ok(())
+    }
+}
