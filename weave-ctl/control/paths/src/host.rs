@@ -31,6 +31,8 @@ pub(crate) struct Host {
     /// Whether frames for peers without a connection go in their sessions, and not from neighbour to neighbour.
     pub(crate) is_end_to_end: bool,
     pub(crate) demand: Demand,
+    /// Peers that have connected since the last flush.
+    pub(crate) connected: BTreeSet<PeerName>,
     /// Peers whose sessions have been released since the last flush.
     pub(crate) released: Vec<PeerName>,
     /// The peer of each session and connection.
@@ -62,6 +64,7 @@ impl Host {
             secrets,
             is_end_to_end: false,
             demand: Demand::default(),
+            connected: BTreeSet::new(),
             released: Vec::new(),
             owners: BTreeMap::new(),
             relays: BTreeMap::new(),

@@ -524,6 +524,10 @@ impl Paths {
             let tables = self.forwarding.update(now, &view);
             self.host.kernel(KernelCommand::Tables(tables));
         }
+        let connected = std::mem::take(&mut self.host.connected);
+        for peer in connected.iter().filter_map(|name| self.peers.get(name)) {
+            peer.request_route(&mut self.host);
+        }
         if std::mem::take(&mut self.has_evicted) {
             self.host.kernel(KernelCommand::DropUnusedTunnels);
         }

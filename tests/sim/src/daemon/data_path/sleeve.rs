@@ -195,6 +195,13 @@ impl World<Daemon> {
         probe: Probe,
     ) {
         let session = self.commanded_session(node, id);
+        // A turn takes no time here, but a real peer's frames can arrive between two commands.
+        let invites_frames = probe.is_reply && matches!(route, Route::Udp(_));
+        if invites_frames && session.strict_source && session.state.remote.is_none() {
+            self.fail(&format!(
+                "peer {node} answers a probe before sleeve accepts frames in {id:?}"
+            ));
+        }
         let seal = session.seal.clone();
         let unpadded = PROBE_LEN + probe.observed.map_or(0, |_| OBSERVED_LEN);
         let len = unpadded.max(ETH_LEN + usize::from(probe.mtu));

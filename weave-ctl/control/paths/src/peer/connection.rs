@@ -125,26 +125,34 @@ impl Peer {
         if !self.is_encrypted {
             self.open_plain_session(cx, new, theirs);
         }
+        cx.host.connected.insert(self.name);
+        cx.host.is_stale = true;
+        // The accepting end of TCP learns the port from the first probe.
+        if (new.outbound || new.is_over_udp) && theirs.has_sleeve {
+            self.try_address(cx, new.remote);
+        }
+        self.prober.check_all(now);
+    }
+
+    /// Asks for the route of a new connection.
+    ///
+    /// With a route, this host answers heartbeats, and the peer then sends frames. So the request must follow the tables that
+    /// make the kernel accept them.
+    pub(crate) fn request_route(&self, host: &mut Host) {
+        let Some(connection) = self.tcp() else { return };
         let path = NewPath {
             peer: self.name,
-            local: new.local,
-            remote: vxlan,
-            zone: zone(new.remote),
-            has_fast_path: !self.is_encrypted && self.fast_path_obstacle(cx.host).is_none(),
+            local: connection.local,
+            remote: connection.underlay.remote,
+            zone: zone(connection.remote),
+            has_fast_path: !self.is_encrypted && self.fast_path_obstacle(host).is_none(),
             protection: if self.is_encrypted {
                 Protection::Tunnels
             } else {
                 Protection::None
             },
         };
-        if !new.is_over_udp {
-            cx.host.kernel(KernelCommand::Open(id, path));
-        }
-        // The accepting end of TCP learns the port from the first probe.
-        if (new.outbound || new.is_over_udp) && theirs.has_sleeve {
-            self.try_address(cx, new.remote);
-        }
-        self.prober.check_all(now);
+        host.kernel(KernelCommand::Open(connection.underlay.id, path));
     }
 
     pub(crate) fn disconnect(&mut self, host: &mut Host) {

@@ -347,9 +347,9 @@ impl Peer {
         seen.into_iter().map(reflexive).collect()
     }
 
-    /// Tells the rest of the daemon what has changed.
-    fn publish(&mut self, cx: &mut Context<'_>) {
-        let state = self.sleeve_state(cx.host);
+    /// Tells sleeve's threads what has changed.
+    fn update_sleeve(&mut self, host: &mut Host) {
+        let state = self.sleeve_state(host);
         if let Some(session) = self
             .sessions
             .current
@@ -358,8 +358,13 @@ impl Peer {
         {
             tracing::debug!(peer = %self.name, ?state, "sleeve changed");
             session.state = state;
-            cx.host.sleeve(SleeveCommand::Update(session.id, state));
+            host.sleeve(SleeveCommand::Update(session.id, state));
         }
+    }
+
+    /// Tells the rest of the daemon what has changed.
+    fn publish(&mut self, cx: &mut Context<'_>) {
+        self.update_sleeve(cx.host);
 
         let adjacency = self.compute_adjacency(cx.host);
         let before = std::mem::replace(&mut self.adjacency, adjacency);

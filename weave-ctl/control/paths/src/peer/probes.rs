@@ -143,6 +143,10 @@ impl Peer {
                 return;
             }
             self.learn_address(cx, address);
+            if !self.is_encrypted {
+                // The reply releases the peer's held frames, so sleeve must accept their source first.
+                self.update_sleeve(cx.host);
+            }
         }
         if let Some(tunnels) = self.tunnels_mut() {
             tunnels.on_bits(path, probe.tunnels);
