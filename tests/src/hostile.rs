@@ -330,6 +330,7 @@ fn forged_topology(attacker: &Features, victims: &[(Ipv4Addr, PeerName)], random
         remote_addr: format!("{address}:{PORT}"),
         outbound: true,
         established: true,
+        on_demand: false,
     });
     let mut records = vec![record(attacker.name, 1, links.collect())];
     records.extend(

@@ -56,10 +56,13 @@ impl<P: Process> World<P> {
             for &there in group {
                 let own = self.nodes[there].mesh().own().unwrap();
                 let mut seen = self.nodes[here].mesh().peer(own.name).unwrap().clone();
-                // Weave Net does not pass on the addresses and the limit that a peer announces.
+                // Weave Net does not pass on a peer's addresses, its limit, or which connections are on demand.
                 if has_weave_net {
                     seen.addresses.clone_from(&own.addresses);
                     seen.full_mesh_limit = own.full_mesh_limit;
+                    for (link, original) in seen.connections.iter_mut().zip(&own.connections) {
+                        link.on_demand = original.on_demand;
+                    }
                 }
                 assert_eq!(
                     &seen, own,

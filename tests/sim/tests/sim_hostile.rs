@@ -25,6 +25,7 @@ fn forged_summary(rng: &mut SmallRng) -> PeerSummary {
             .to_owned(),
         outbound: rng.random(),
         established: rng.random(),
+        on_demand: false,
     };
     PeerSummary {
         name: name(rng.random_range(0..20)),

@@ -103,6 +103,29 @@ fn unencrypted_traffic_gets_connections_and_gives_the_surplus_up_when_idle() {
     assert!(idle.count() >= HOSTS / 3);
 }
 
+/// Floods, and with them the ARP requests of other pairs, get lost while the hosts disagree about the tree.
+#[test]
+fn connections_for_traffic_come_and_go_without_moving_the_tree_of_floods() {
+    let mut world = Cluster::new(Security::Open).world;
+    let tree = |world: &World<Daemon>| {
+        let meshes = world.nodes.iter().map(|host| host.node().mesh());
+        Vec::from_iter(meshes.flat_map(|mesh| mesh.flood_branches()))
+    };
+    let before = tree(&world);
+    for client in 0..HOSTS {
+        for server in 0..client {
+            world.ping(client, server, 84);
+        }
+        world.run(2);
+        assert!(
+            tree(&world) == before,
+            "the traffic of host {client} has moved the tree"
+        );
+    }
+    world.run_for(RELEASED);
+    assert!(tree(&world) == before, "pruning has moved the tree");
+}
+
 #[test]
 fn a_pair_behind_nat_punches_at_its_first_packet() {
     let mut world = Net::new(0, HOSTS, Security::Password).world;
@@ -174,4 +197,16 @@ fn an_idle_session_does_not_outlive_a_restart_of_its_peer() {
     cluster.world.launch(b, &[0]);
     cluster.world.run(90);
     cluster.reach(ESP);
+}
+
+#[test]
+fn a_busy_host_answers_on_the_fast_path_only_once_its_kernel_accepts_frames() {
+    for end in 0..2 {
+        let mut cluster = Cluster::new(Security::Open);
+        cluster
+            .world
+            .delay_kernel(cluster.pair[end], Duration::from_millis(300));
+        let echo = cluster.ping(300, Duration::from_millis(10));
+        assert_eq!(echo.paths, [BYPASS; 2]);
+    }
 }

@@ -338,6 +338,7 @@ impl Mesh {
         };
         connection.start_heartbeats(call.now);
         self.connections.insert(conn, connection);
+        let on_demand = self.peers.is_partial() && self.neighbours.needed.contains(&remote);
         self.peers.change_own(|own| {
             own.connections.push(ConnectionSummary {
                 name: remote,
@@ -350,6 +351,7 @@ impl Mesh {
                 // Weave Net dials the address of an outbound connection without parsing it.
                 outbound: outbound && !is_over_udp,
                 established: false,
+                on_demand,
             });
         });
         self.out.push(Output::Added {

@@ -38,6 +38,7 @@ mod tests {
             remote_addr: remote_addr.to_owned(),
             outbound,
             established: true,
+            on_demand: false,
         })
     }
 

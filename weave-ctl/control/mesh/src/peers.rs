@@ -312,12 +312,8 @@ impl Peers {
         let name = summary.name;
         let old = self.get(name);
         let (old_id, old_links) = old.map_or((None, 0), |p| (p.short_id, p.connections.len()));
-        // A record that has passed through Weave Net has lost its addresses and its limit.
         if let Some(old) = old.filter(|old| old.uid == summary.uid && summary.signature.is_none()) {
-            summary.full_mesh_limit = summary.full_mesh_limit.or(old.full_mesh_limit);
-            if summary.addresses.is_empty() {
-                summary.addresses.clone_from(&old.addresses);
-            }
+            summary.restore_from(old);
         }
         if old_id != summary.short_id {
             let released = old_id.map(|id| self.short_ids.release(id, name));
@@ -450,6 +446,7 @@ mod tests {
             remote_addr: format!("10.0.0.{to}:6783"),
             outbound: true,
             established: true,
+            on_demand: false,
         };
         PeerSummary {
             name: name(n),

@@ -63,6 +63,15 @@ impl Mesh {
         })
     }
 
+    /// Returns whether either end has opened the connection with a neighbour for its traffic.
+    fn is_on_demand(&self, neighbour: PeerName) -> bool {
+        let reports = |from, to| {
+            let link = self.peers.get(from).and_then(|peer| peer.connection_with(to));
+            link.is_some_and(|link| link.on_demand)
+        };
+        reports(self.config.name, neighbour) || reports(neighbour, self.config.name)
+    }
+
     /// Releases the connections beyond [`MAX_NEIGHBOURS`] that the mesh can do without.
     pub(super) fn prune(&mut self, now: Now) {
         self.schedule_pruning(now);
@@ -72,6 +81,11 @@ impl Mesh {
         let surplus = spare.len().saturating_sub(MAX_NEIGHBOURS);
         if surplus == 0 || !self.may_prune() {
             return;
+        }
+        // Connections that came with traffic must not displace those on which the tree of floods rests.
+        let lasting = spare.iter().filter(|(_, name)| !self.is_on_demand(*name));
+        if lasting.count() <= MAX_NEIGHBOURS {
+            spare.retain(|(_, name)| self.is_on_demand(*name));
         }
         spare.retain(|(_, name)| {
             self.peers
@@ -83,7 +97,7 @@ impl Mesh {
         }
         spare.shuffle(&mut self.rng);
         // Floods are lost until all peers know the new tree.
-        spare.sort_by_key(|(_, name)| self.routes.is_in_shared_tree(*name));
+        spare.sort_by_key(|(_, name)| (self.routes.is_in_shared_tree(*name), !self.is_on_demand(*name)));
 
         // No peer counts fewer connections of this one, so none that this one relies on relies on it in turn.
         let settled = self.connections.values().filter(|c| is_settled(c));

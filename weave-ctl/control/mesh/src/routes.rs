@@ -1,6 +1,6 @@
 //! Routing tables, computed from the topology (wire.md 4.4).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use weave_types::name::PeerName;
 
@@ -56,6 +56,10 @@ impl Graph {
         self.ends.len()
     }
 
+    fn has_edge(&self, from: u32, to: u32) -> bool {
+        self.neighbours(from).binary_search(&to).is_ok()
+    }
+
     fn neighbours(&self, peer_index: u32) -> &[u32] {
         let peer_index = peer_index as usize;
         let Some(&end) = self.ends.get(peer_index) else {
@@ -100,7 +104,7 @@ impl Routes {
     #[must_use]
     pub(crate) fn compute(peers: &Peers, own: PeerName) -> Self {
         let names: Vec<PeerName> = peers.iter().map(|p| p.name).collect();
-        let [mut all, mut claimed] = <[Graph; 2]>::default();
+        let [mut all, mut claimed, mut on_demand] = <[Graph; 3]>::default();
         for peer in peers.iter() {
             let mut at = 0;
             // Connections and names are both sorted, so one pass over the names finds all numbers.
@@ -113,18 +117,22 @@ impl Routes {
                     if link.established {
                         claimed.list.push(at as u32);
                     }
+                    if link.on_demand {
+                        on_demand.list.push(at as u32);
+                    }
                 }
             }
             all.close();
             claimed.close();
+            on_demand.close();
         }
-        let established = claimed.filtered(|from, to| claimed.neighbours(to).binary_search(&from).is_ok());
+        let established = claimed.filtered(|from, to| claimed.has_edge(to, from));
         let own = names.binary_search(&own).ok().map(|i| i as u32);
         if peers.is_locked() {
             // A member could otherwise attract all unicasts, by reporting connections to everybody.
             let is_placeholder = Vec::from_iter(peers.iter().map(|peer| peer.uid == 0));
             all = all.filtered(|from, to| {
-                let is_mutual = all.neighbours(to).binary_search(&from).is_ok();
+                let is_mutual = all.has_edge(to, from);
                 is_mutual || Some(from) == own || is_placeholder[to as usize]
             });
         }
@@ -140,15 +148,17 @@ impl Routes {
             routes.unicast = search(&routes.established, own, None).hops;
             routes.unicast_all = search(&routes.all, own, None).hops;
             routes.weights = routes.weigh();
-            routes.shared_tree = peers.is_partial().then(|| routes.span(own));
+            routes.shared_tree = peers.is_partial().then(|| routes.span(own, &on_demand));
         }
         routes
     }
 
-    /// Computes the shared tree: the broadcast tree of the reachable peer with the lowest name.
-    fn span(&self, own: u32) -> SharedTree {
+    /// Computes the shared tree, whose root is the reachable peer with the lowest name.
+    ///
+    /// Floods get lost while the peers disagree about the tree, so it avoids the connections that come and go with traffic.
+    fn span(&self, own: u32, on_demand: &Graph) -> SharedTree {
         let root = self.unicast.iter().position(Option::is_some).unwrap_or_default();
-        let parents = search(&self.established, root as u32, None).parents;
+        let parents = search_avoiding(&self.established, root as u32, on_demand);
         let parent = |peer: u32| parents.get(peer as usize).copied().flatten();
         let tree = self
             .established
@@ -200,6 +210,7 @@ impl Routes {
     pub(crate) fn same_for_data(&self, other: &Self) -> bool {
         self.is_partial() == other.is_partial()
             && self.data_edges().eq(other.data_edges())
+            && self.flood_branches().eq(other.flood_branches())
             && self.reachable_uids().eq(other.reachable_uids())
     }
 
@@ -340,6 +351,27 @@ fn search(graph: &Graph, from: u32, stop: Option<u32>) -> SearchResult {
     SearchResult { hops, parents }
 }
 
+/// Returns the predecessor of each peer on its best path from `root`: the one with the fewest edges that `avoided` has in either
+/// direction, then with the fewest hops, then with the lowest predecessor. This is Dijkstra's algorithm.
+fn search_avoiding(graph: &Graph, root: u32, avoided: &Graph) -> Vec<Option<u32>> {
+    let mut parents = vec![None; graph.len()];
+    let mut costs = vec![(u32::MAX, u32::MAX); graph.len()];
+    costs[root as usize] = (0, 0);
+    let mut frontier = BTreeSet::from([((0, 0), root)]);
+    while let Some(((penalty, hops), peer)) = frontier.pop_first() {
+        for &next in graph.neighbours(peer) {
+            let is_avoided = avoided.has_edge(peer, next) || avoided.has_edge(next, peer);
+            let cost = (penalty + u32::from(is_avoided), hops + 1);
+            if (cost, Some(peer)) < (costs[next as usize], parents[next as usize]) {
+                costs[next as usize] = cost;
+                parents[next as usize] = Some(peer);
+                frontier.insert((cost, next));
+            }
+        }
+    }
+    parents
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -368,6 +400,7 @@ mod tests {
                     remote_addr: String::new(),
                     outbound: true,
                     established: c.is_uppercase(),
+                    on_demand: false,
                 })
                 .collect(),
             addresses: Vec::new(),

@@ -45,6 +45,21 @@ impl PeerSummary {
         }
     }
 
+    /// Takes from an earlier version what the record has lost if it has passed through Weave Net.
+    pub(crate) fn restore_from(&mut self, earlier: &Self) {
+        if self.addresses.is_empty() {
+            self.addresses.clone_from(&earlier.addresses);
+        }
+        if self.full_mesh_limit.is_none() {
+            self.full_mesh_limit = earlier.full_mesh_limit;
+            for link in &mut self.connections {
+                link.on_demand = earlier
+                    .connection_with(link.name)
+                    .is_some_and(|old| old.on_demand && old.remote_addr == link.remote_addr);
+            }
+        }
+    }
+
     /// Returns whether this peer reports an established connection with `other`. Requires sorted connections.
     #[must_use]
     pub fn is_established_with(&self, other: PeerName) -> bool {
@@ -70,6 +85,8 @@ pub struct ConnectionSummary {
     pub outbound: bool,
     /// True if the reporting peer has established the connection.
     pub established: bool,
+    /// True if the reporting peer opened the connection for its traffic in a partial mesh. Weave Net's format has no room for it.
+    pub on_demand: bool,
 }
 
 const PEER_FIELDS: [(&str, Type); 6] = [
@@ -182,6 +199,7 @@ fn decode_connection(value: &Value<'_>) -> Result<Option<ConnectionSummary>, Gob
         remote_addr,
         outbound,
         established: value.bool("Established")?,
+        on_demand: false,
     }))
 }
 

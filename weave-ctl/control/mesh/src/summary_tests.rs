@@ -68,6 +68,7 @@ fn host1() -> PeerSummary {
             remote_addr: "10.0.0.2:6783".into(),
             outbound: true,
             established: true,
+            on_demand: false,
         }],
         addresses: Vec::new(),
         full_mesh_limit: None,
@@ -237,7 +238,7 @@ prop_compose! {
     fn connection()(name in any_name(), remote_addr in "[^\\pC\\p{Zl}\\p{Zp}]{0,20}", outbound: bool, established: bool)
         -> ConnectionSummary
     {
-        ConnectionSummary { name, remote_addr, outbound, established }
+        ConnectionSummary { name, remote_addr, outbound, established, on_demand: false }
     }
 }
 

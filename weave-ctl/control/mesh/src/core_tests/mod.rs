@@ -48,6 +48,7 @@ fn summary(n: u64, uid: u64, version: u64, to: &[u64]) -> PeerSummary {
         remote_addr: addr(*to).to_string(),
         outbound: true,
         established: true,
+        on_demand: false,
     };
     PeerSummary {
         name: name(n),

@@ -79,6 +79,7 @@ mod tests {
             remote_addr: String::new(),
             outbound: true,
             established: *established,
+            on_demand: false,
         };
         PeerSummary {
             name: PeerName::from_u64(1).unwrap(),

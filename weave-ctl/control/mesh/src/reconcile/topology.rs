@@ -5,7 +5,7 @@
 //! name (6) | nickname | UID (8) | version | [signature (64)]
 //! [short ID (2)] | [full mesh limit] | [number of addresses | for each: length of the IP address | IP address | port (2)]
 //! [base version | hash of the resulting connections (8) | names of removed connections], if incomplete
-//! connections: name (6) | flags (1): 1 dialled, 2 established, 4 IPv4, 8 IPv6, 12 text | address
+//! connections: name (6) | flags (1): 1 dialled, 2 established, 4 IPv4, 8 IPv6, 12 text, 16 on demand | address
 //! ```
 
 use std::collections::BTreeMap;
@@ -31,6 +31,7 @@ const ESTABLISHED: u8 = 2;
 const IPV4: u8 = 4;
 const IPV6: u8 = 8;
 const TEXT: u8 = 12;
+const ON_DEMAND: u8 = 16;
 /// Minimum size of an encoded connection, in bytes.
 const MIN_CONNECTION_SIZE: usize = 7;
 
@@ -201,9 +202,16 @@ fn read_addresses(input: &mut Reader<'_>) -> Result<Vec<SocketAddr>, WireError> 
     Ok(addresses)
 }
 
-fn put_link(out: &mut Writer, link: &ConnectionSummary) {
+/// Returns the flags of a connection, without the format of its address.
+fn link_flags(link: &ConnectionSummary) -> u8 {
     let outbound = if link.outbound { OUTBOUND } else { 0 };
-    let flags = outbound | if link.established { ESTABLISHED } else { 0 };
+    let established = if link.established { ESTABLISHED } else { 0 };
+    let on_demand = if link.on_demand { ON_DEMAND } else { 0 };
+    outbound | established | on_demand
+}
+
+fn put_link(out: &mut Writer, link: &ConnectionSummary) {
+    let flags = link_flags(link);
     out.0.extend(link.name.to_bytes());
     let text = link.remote_addr.as_str();
     // Weave Net peers must get the text unchanged, so only addresses in canonical form are shortened.
@@ -303,6 +311,7 @@ fn link(input: &mut Reader<'_>) -> Result<Option<ConnectionSummary>, WireError> 
         remote_addr,
         outbound: flags & OUTBOUND != 0,
         established: flags & ESTABLISHED != 0,
+        on_demand: flags & ON_DEMAND != 0,
     }))
 }
 
@@ -330,7 +339,7 @@ impl PeerUpdate {
 
 fn hash_links(links: &[ConnectionSummary]) -> u64 {
     links.iter().fold(0, |sum: u64, link| {
-        let flags = u64::from(link.outbound) | u64::from(link.established) << 1;
+        let flags = u64::from(link_flags(link));
         let address = hash(link.remote_addr.as_bytes());
         mix(mix(mix(sum ^ link.name.as_u64()) ^ address).wrapping_add(flags))
     })
@@ -356,14 +365,15 @@ mod tests {
             Just("[fe80::1%3]:6783".to_owned()),
             "[^\\pC\\p{Zl}\\p{Zp}]{0,15}",
         ];
-        (2..9_u64, address, any::<[bool; 2]>()).prop_map(|(to, remote_addr, [outbound, established])| {
-            ConnectionSummary {
+        (2..9_u64, address, any::<[bool; 3]>()).prop_map(
+            |(to, remote_addr, [outbound, established, on_demand])| ConnectionSummary {
                 name: name(to),
                 remote_addr,
                 outbound,
                 established,
-            }
-        })
+                on_demand,
+            },
+        )
     }
 
     fn states() -> impl Strategy<Value = Vec<PeerSummary>> {
@@ -459,6 +469,7 @@ mod tests {
             remote_addr: format!("10.0.0.{to}:6783"),
             outbound: true,
             established: true,
+            on_demand: false,
         };
         let mut record = PeerSummary {
             name: name(1),
@@ -492,6 +503,7 @@ mod tests {
             remote_addr: format!("10.0.0.{to}:6783"),
             outbound: true,
             established: true,
+            on_demand: false,
         };
         let peer = |version, links: &[u64]| PeerSummary {
             name: name(0x0200_0000_0001),
