@@ -49,6 +49,8 @@ pub struct Container {
     pub search: Option<SearchList>,
     /// DNS servers that the user has chosen for it (`docker run --dns`).
     pub nameservers: Vec<IpAddr>,
+    /// Servers that Docker's server asks from the host about outside names; none if that is not known.
+    pub forwarders: Vec<IpAddr>,
 }
 
 /// Further name by which one container knows another (`docker run --link`).
@@ -65,7 +67,7 @@ pub struct Link {
 pub struct Membership {
     /// Name of the network.
     pub network: String,
-    /// Names that the other members know it by, its own first; none if weave's gossip has them.
+    /// Names that the other members know it by, its own first.
     pub names: Vec<String>,
     pub addresses: Vec<IpAddr>,
     pub links: Vec<Link>,
@@ -232,6 +234,11 @@ impl Containers {
         recent.map(|(address, _)| *address)
     }
 
+    /// Returns whether Docker knows any container by a lower-cased name, in wire format without the final zero.
+    pub(crate) fn has_name(&self, head: &[u8]) -> bool {
+        self.by_name.contains_key([head, &[0]].concat().as_slice())
+    }
+
     /// Returns the addresses of a lower-cased name, in wire format without the final zero, on a network of another driver.
     pub(crate) fn addresses_on(&self, network: &str, head: &[u8]) -> BTreeSet<IpAddr> {
         let name = [head, &[0]].concat();
@@ -241,7 +248,7 @@ impl Containers {
         members.flat_map(|one| &one.addresses).copied().collect()
     }
 
-    /// Returns `NAME.NETWORK` in wire format for an address on a network of another driver.
+    /// Returns `NAME.NETWORK` in wire format for an address on a Docker network.
     pub(crate) fn name_on(&self, network: &str, address: IpAddr) -> Option<Vec<u8>> {
         let mut all = self.find(Asker::Address(address))?.networks.iter();
         let member = all.find(|one| one.network == network && one.addresses.contains(&address))?;

@@ -10,7 +10,7 @@ use weave_membership::roster::Host;
 use weave_types::network::Network;
 
 use crate::authority::is_public_suffix;
-use crate::containers::{Asker, Link};
+use crate::containers::{Asker, Link, Membership};
 use crate::entry::NameScope;
 use crate::gaps::Gaps;
 use crate::view::{Kind, Place, View};
@@ -521,6 +521,30 @@ impl Zone {
             }
         }
         names
+    }
+
+    /// Returns the servers to which Docker's server would pass a name on, from the host; `None` if it might do anything else.
+    #[must_use]
+    pub fn forwarders_of_docker(&self, wanted: Wanted<'_>, asker: Asker) -> Option<&[IpAddr]> {
+        let container = self.containers.find(asker)?;
+        let head = wanted.head;
+        let suffixes = splits(head);
+        let may_have_name = |one: &Membership| {
+            // Other drivers may have names on other hosts, as Swarm's does.
+            !one.is_weave
+                || one.links.iter().any(|link| spells(head, &link.alias))
+                || suffixes.iter().any(|(_, suffix)| spells(suffix, &one.network))
+        };
+        let may_answer = !wanted.is_outside()
+            || self.awaits_docker
+            || self.containers.has_name(head)
+            || container.networks.iter().any(may_have_name)
+            || View::of(self, asker).expects_neighbour(self);
+        // A container can forge its forwarders, but not its nameservers.
+        if may_answer || container.forwarders.is_empty() || !container.nameservers.is_empty() {
+            return None;
+        }
+        Some(&container.forwarders)
     }
 
     /// Returns what Docker's server answers on these networks. It tries all links, and then the names that they don't hide.

@@ -68,6 +68,7 @@ fn zone() -> Zone {
     ] {
         let interface = Container {
             nameservers: Vec::new(),
+            forwarders: Vec::new(),
             search: None,
             id: id.to_owned(),
             scope: NameScope::of("shop"),
@@ -279,4 +280,52 @@ fn names_that_docker_would_answer_from_another_network_are_guarded() {
     }
     let expected = ["api", "www.example.com"].map(|name| wire(name).unwrap().into_vec());
     assert_eq!(guarded(&zone), expected);
+}
+
+#[test]
+fn dockers_server_is_skipped_only_if_it_would_pass_the_name_on() {
+    let is_skipped = |name: &str, change: fn(&mut Container)| {
+        let mut container = Container {
+            forwarders: vec![ip("0.53")],
+            networks: vec![Membership {
+                network: "Front.x".to_owned(),
+                names: vec!["Alias.example".to_owned()],
+                addresses: vec![ip("2.9")],
+                links: vec![Link {
+                    alias: "link.example".to_owned(),
+                    target: "web".to_owned(),
+                    is_service: false,
+                }],
+                is_weave: true,
+                ..Membership::default()
+            }],
+            ..Container::default()
+        };
+        change(&mut container);
+        let mut zone = zone();
+        zone.containers.set("asker", Some(container));
+        let wanted = Wanted {
+            head: &head_of(name),
+            domain: DOMAIN,
+            is_inside: false,
+            beside_docker: true,
+            is_in_rule: false,
+        };
+        zone.forwarders_of_docker(wanted, Asker::container("asker"))
+            .is_some()
+    };
+    assert!(is_skipped("example.org", |_| {}));
+    for name in [
+        "0123456789ab",
+        "0123456789ab.front.x",
+        "alias.example",
+        "link.example",
+    ] {
+        assert!(!is_skipped(name, |_| {}), "{name}");
+    }
+    assert!(!is_skipped("tasks.web", |one| one
+        .networks
+        .push(Membership::default())));
+    assert!(!is_skipped("example.org", |one| one.nameservers.push(ip("0.54"))));
+    assert!(!is_skipped("example.org", |one| one.forwarders.clear()));
 }

@@ -149,7 +149,7 @@ pub(crate) struct ResponseBuilder<R> {
     local: LocalDomain,
     rng: R,
     chosen: Vec<Answer>,
-    /// Whether the last query must not go to Docker's server, which would answer with another project's container.
+    /// Whether the last query skips Docker's server, which would only pass it on, or answer with another project's container.
     pub(crate) bypasses_docker: bool,
     /// Outside names that the last query waits for.
     pub(crate) unchecked: Vec<OutsideName>,
@@ -269,7 +269,11 @@ impl<R: Rng> ResponseBuilder<R> {
                 self.bypasses_docker = true;
                 Source::OtherServer
             }
-            Outcome::Missing if !is_ours => Source::OtherServer,
+            Outcome::Missing if !is_ours => {
+                let forwarders = zone.forwarders_of_docker(wanted, asker);
+                self.bypasses_docker = forwarders.is_some_and(|servers| outside.are_hosts_servers(servers));
+                Source::OtherServer
+            }
             Outcome::NoExit if !is_ours => Source::Nobody,
             Outcome::Found | Outcome::Foreign | Outcome::Missing | Outcome::NoExit => Source::Zone,
         }

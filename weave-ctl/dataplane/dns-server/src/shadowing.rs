@@ -112,6 +112,12 @@ impl OutsideNames {
         names
     }
 
+    /// Returns whether these are the upstream servers of this host.
+    pub(crate) fn are_hosts_servers(&self, servers: &[IpAddr]) -> bool {
+        let own = self.host.iter().flat_map(|host| host.servers());
+        own.map(|server| server.ip()).eq(servers.iter().copied())
+    }
+
     /// Returns the search list of an asker. Runtimes copy the host's domains, so they stand in for unknown ones.
     pub(crate) fn search_list(&self, zone: &Zone, asker: Asker) -> SearchList {
         if let Some(known) = zone.containers.search_list(asker) {

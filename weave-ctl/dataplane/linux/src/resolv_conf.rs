@@ -34,6 +34,17 @@ pub fn read(path: &Path) -> io::Result<String> {
     container_file::read(path)
 }
 
+/// Returns the servers that Docker's embedded server asks, as Docker 28 notes them in the file: `# ExtServers: [host(192.0.2.1)]`.
+/// Returns `None` unless it asks all from the host. From inside the container, a VPN there may carry the queries.
+#[must_use]
+pub fn forwarders(text: &str) -> Option<Vec<IpAddr>> {
+    let list = text
+        .lines()
+        .find_map(|line| line.strip_prefix("# ExtServers: ["))?;
+    let on_host = |word: &str| word.strip_prefix("host(")?.strip_suffix(')')?.parse().ok();
+    list.strip_suffix(']')?.split(' ').map(on_host).collect()
+}
+
 /// Adds the DNS server and its domain to the file.
 ///
 /// # Errors
@@ -177,5 +188,15 @@ mod tests {
         std::fs::write(&path, "x".repeat(65_537)).unwrap();
         assert!(add(&path, SERVER, "weave.local.").is_err());
         assert!(add(dir.path(), SERVER, "weave.local.").is_err());
+    }
+
+    #[test]
+    fn forwarders_count_only_if_all_are_asked_from_the_host() {
+        let count = |list: &str| {
+            forwarders(&format!("nameserver 127.0.0.11\n# ExtServers: [{list}]\n")).map(|all| all.len())
+        };
+        assert_eq!(count("host(192.0.2.1) host(2001:db8::1)"), Some(2));
+        assert_eq!(count("host(127.0.0.53) 192.0.2.1"), None);
+        assert_eq!(count(""), None);
     }
 }

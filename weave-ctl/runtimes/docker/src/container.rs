@@ -88,7 +88,7 @@ impl DockerContainer {
         let membership = |one: &NetworkEndpoint| {
             let mut names = Vec::new();
             // Docker resolves no names on its default bridge.
-            if !is_ours(one) && one.network != "bridge" {
+            if one.network != "bridge" {
                 names.push(self.name.clone());
                 names.extend(one.aliases.iter().chain(&one.dns_names).flatten().cloned());
             }
@@ -109,6 +109,10 @@ impl DockerContainer {
         containers::Container {
             id: self.id.clone(),
             nameservers: self.dns.iter().flat_map(|text| text.parse()).collect(),
+            forwarders: resolver
+                .as_deref()
+                .and_then(resolv_conf::forwarders)
+                .unwrap_or_default(),
             search: resolver.as_deref().map(SearchList::parse),
             scope: described.scope(),
             attached: Vec::new(),
