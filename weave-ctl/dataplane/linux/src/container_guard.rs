@@ -169,6 +169,10 @@ impl Chain {
 /// # Errors
 /// If the kernel refuses.
 pub async fn remove(ns: &Netns) -> Result<(), NetError> {
+    // The kernel takes about 10 ms to abort a transaction.
+    if nft::lacks_table(ns, "inet", TABLE).await {
+        return Ok(());
+    }
     let removed = send(ns, vec![table(kernel::DELETE_TABLE, libc::NLM_F_ACK)]).await;
     crate::link::ignore_errno(removed, libc::ENOENT)
 }

@@ -1,5 +1,9 @@
 //! Encoding of netlink requests to nftables (`linux/netfilter/nfnetlink.h`). Numbers in attributes are big-endian.
 
+use std::io;
+
+use netlink_packet_core::NLM_F_ACK;
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::{NetError, Netns, raw_netlink};
@@ -8,9 +12,28 @@ use crate::{NetError, Netns, raw_netlink};
 pub(crate) async fn send(ns: &Netns, action: &'static str, messages: Vec<Vec<u8>>) -> Result<(), NetError> {
     let exchange = move || {
         let socket = raw_netlink::subscribe(NETLINK_NETFILTER, &[])?;
-        raw_netlink::exchange(&socket, &transaction(&messages), |_| {})
+        raw_netlink::exchange(&socket, &transaction(&messages), |_| {})?;
+        Ok(socket)
     };
-    ns.try_run(action, exchange).await
+    let socket = ns.try_run(action, exchange).await?;
+    // The change is in force. Closing waits until the kernel has freed the old rules, about 10 ms.
+    tokio::task::spawn_blocking(move || drop(socket));
+    Ok(())
+}
+
+/// Returns whether the namespace of a socket has a table.
+pub(crate) fn has_table(socket: &Socket, family: u8, name: &str) -> io::Result<bool> {
+    let request = message(
+        kernel::GET_TABLE,
+        NLM_F_ACK,
+        family,
+        0,
+        &[text(nfta::TABLE, name)],
+    );
+    match raw_netlink::exchange(socket, &request, |_| {}) {
+        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
+        found => found.map(|()| true),
+    }
 }
 
 /// Returns a netlink request for nftables. `resource`: the `res_id` of `struct nfgenmsg`, in host byte order.
@@ -56,10 +79,13 @@ pub(crate) mod kernel {
     pub(crate) const BATCH_BEGIN: u16 = 16;
     pub(crate) const BATCH_END: u16 = 17;
     pub(crate) const NEW_TABLE: u16 = SUBSYSTEM << 8;
+    pub(crate) const GET_TABLE: u16 = SUBSYSTEM << 8 | 1;
     pub(crate) const DELETE_TABLE: u16 = SUBSYSTEM << 8 | 2;
     pub(crate) const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
     pub(crate) const NEW_RULE: u16 = SUBSYSTEM << 8 | 6;
     pub(crate) const DELETE_RULE: u16 = SUBSYSTEM << 8 | 8;
+    /// Notification that ends those of a transaction.
+    pub(crate) const NEW_GENERATION: u16 = SUBSYSTEM << 8 | 15;
     /// Flag: the kernel deletes the table when the socket that created it is closed.
     pub(crate) const TABLE_OWNER: u32 = 2;
     pub(crate) const HOOK_OUTPUT: u32 = 3;

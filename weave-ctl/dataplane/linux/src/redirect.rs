@@ -11,8 +11,8 @@ use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 
 use crate::nfnetlink::{
-    attribute, compare, discard, expression, kernel, load, message, nested, nfta, number, numbers, set, text,
-    transaction,
+    attribute, compare, discard, expression, has_table, kernel, load, message, nested, nfta, number, numbers,
+    set, text, transaction,
 };
 use crate::service::{Protocol, conntrack};
 use crate::{Netns, raw_netlink};
@@ -83,7 +83,7 @@ impl Redirect {
     ///
     /// # Errors
     /// If the network namespace cannot be entered.
-    pub fn end(self, from: SocketAddrV4) -> io::Result<()> {
+    pub fn end(&self, from: SocketAddrV4) -> io::Result<()> {
         self.delete_table(SERVFAIL);
         self.delete_table(TABLE);
         let ns = Netns::of_socket(&self.0).map_err(io::Error::other)?;
@@ -103,12 +103,16 @@ impl Redirect {
     }
 
     fn delete_table(&self, name: &str) {
+        // The kernel takes about 10 ms to abort a transaction.
+        if matches!(has_table(&self.0, kernel::IPV4, name), Ok(false)) {
+            return;
+        }
         let delete = command(
             kernel::DELETE_TABLE,
             libc::NLM_F_ACK as u16,
             &[text(nfta::TABLE, name)],
         );
-        // The table may not exist.
+        // Only the end of the namespace makes this fail.
         let _ = raw_netlink::exchange(&self.0, &transaction(&[delete]), |_| {});
     }
 

@@ -5,7 +5,6 @@ use std::process::Stdio;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use netlink_packet_core::NLM_F_ACK;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::sys::signal::{Signal, killpg};
@@ -13,7 +12,7 @@ use nix::unistd::Pid;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
-use crate::{NetError, Netns, nfnetlink, raw_netlink, time_limit};
+use crate::{NetError, Netns, nfnetlink, time_limit};
 
 /// Time limit of one run of a program. Listing the rules of thousands of Kubernetes Services takes several seconds.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
@@ -95,8 +94,6 @@ pub(crate) async fn has_table(ns: &Netns, family: &'static str, table: &'static 
 
 /// Returns whether the calling thread's namespace has no such table.
 fn is_missing(family: &str, table: &str) -> io::Result<bool> {
-    const GET_TABLE: u16 = (libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_GETTABLE) as u16;
-    const NFTA_TABLE_NAME: u16 = 1;
     let family = match family {
         "ip" => libc::NFPROTO_IPV4,
         "ip6" => libc::NFPROTO_IPV6,
@@ -104,12 +101,11 @@ fn is_missing(family: &str, table: &str) -> io::Result<bool> {
         "bridge" => libc::NFPROTO_BRIDGE,
         _ => return Err(ErrorKind::InvalidInput.into()),
     };
-    let name = nfnetlink::text(NFTA_TABLE_NAME, table);
-    let request = nfnetlink::message(GET_TABLE, NLM_F_ACK, family as u8, 0, &[name]);
-    match raw_netlink::exchange(&Socket::new(NETLINK_NETFILTER)?, &request, |_| {}) {
-        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(true),
-        found => found.map(|_| false),
-    }
+    Ok(!nfnetlink::has_table(
+        &Socket::new(NETLINK_NETFILTER)?,
+        family as u8,
+        table,
+    )?)
 }
 
 /// Deletes a table, whether or not it exists.

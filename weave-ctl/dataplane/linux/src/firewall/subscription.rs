@@ -2,14 +2,20 @@
 
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use crate::nfnetlink::{kernel, nfta};
+use crate::raw_netlink::Message;
 use crate::{NetError, Netns, raw_netlink};
 
 /// Netlink multicast group `NFNLGRP_NFTABLES`.
 const NFTABLES: u32 = 7;
 
-/// Subscription that reports only the first change, so that a change of thousands of rules causes one wake-up.
+/// Maximum size of a datagram with notifications (`NLMSG_GOODSIZE`), in bytes.
+const MAX_DATAGRAM: usize = 8192;
+
+/// Subscription that reports only the first change that concerns weave, so that thousands of changes cause one check.
 pub struct Subscription(AsyncFd<Socket>);
 
 impl Subscription {
@@ -27,14 +33,58 @@ impl Subscription {
         Ok(Self(socket))
     }
 
-    /// Waits for the first change.
+    /// Waits for the first such change. Cancel safe.
     ///
     /// # Errors
-    /// If the runtime can no longer poll the socket.
+    /// If notifications were lost, or the runtime can no longer poll the socket.
     pub async fn wait(&self) -> Result<(), NetError> {
-        let readable = self.0.readable().await;
-        readable
-            .map(drop)
-            .map_err(|e| NetError::kernel("watch the packet filter", e))
+        let mut datagram = Vec::with_capacity(MAX_DATAGRAM);
+        while !raw_netlink::messages(&datagram).any(|change| concerns_weave(&change)) {
+            datagram.clear();
+            let received = self
+                .0
+                .async_io(Interest::READABLE, |socket| socket.recv(&mut datagram, 0));
+            received
+                .await
+                .map_err(|e| NetError::kernel("watch the packet filter", e))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns false for a change that can neither damage weave's rules nor call for new ones. Docker makes several for each container.
+fn concerns_weave(change: &Message<'_>) -> bool {
+    // The attributes follow `struct nfgenmsg`.
+    let attributes = change.body.get(4..).unwrap_or_default();
+    let name = |kind| raw_netlink::find(attributes, kind)?.strip_suffix(&[0]);
+    match change.kind {
+        kernel::NEW_GENERATION => false,
+        kernel::NEW_RULE | kernel::DELETE_RULE if name(nfta::RULE_CHAIN) == Some(b"DOCKER") => false,
+        _ => name(nfta::TABLE)
+            .is_none_or(|table| table.starts_with(b"weave") || table == b"filter" || table == b"firewalld"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nfnetlink::{message, text};
+
+    #[test]
+    fn dockers_rules_for_a_container_cause_no_check() {
+        for (table, chain, expected) in [
+            ("raw", "PREROUTING", false),
+            ("nat", "POSTROUTING", false),
+            ("filter", "DOCKER", false),
+            ("filter", "FORWARD", true),
+            ("filter", "WEAVE-FORWARD", true),
+            ("firewalld", "filter_FORWARD_ZONES", true),
+            ("weave-policy", "input", true),
+        ] {
+            let attributes = [text(nfta::TABLE, table), text(nfta::RULE_CHAIN, chain)];
+            let datagram = message(kernel::DELETE_RULE, 0, kernel::IPV4, 0, &attributes);
+            let is_checked = raw_netlink::messages(&datagram).any(|change| concerns_weave(&change));
+            assert_eq!(is_checked, expected, "{table} {chain}");
+        }
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! Such containers ask Docker's embedded DNS server at 127.0.0.11, which knows only the containers of its own engine.
 //! Their queries are redirected to WeaveDNS, which passes the names that it does not know on to Docker's server: those
-//! of the container's other networks and of the Internet. Sockets and redirection outlive the daemon in the standby
+//! of the container's other networks, and of the Internet unless the host's servers can be asked directly (control.md 2.5).
+//! Sockets and redirection outlive the daemon in the standby
 //! process. Without one, containers reach Docker's server directly again.
 //!
 //! The daemon's own threads serve all containers. Each container costs six file descriptors: the UDP socket, the TCP
@@ -18,7 +19,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use weave_dns_server::server::{Handle, Server, Sockets};
 use weave_dns_server::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
 use weave_endpoints::{Endpoints, Runtime};
@@ -76,8 +77,8 @@ struct RedirectedServer {
 impl RedirectedServer {
     /// Gives the container's queries back to Docker's server, and closes the sockets for good.
     async fn end(self, netns: NetnsId) {
-        // The kernel takes long to remove a redirection.
-        let ended = tokio::task::spawn_blocking(move || {
+        let (end, ended) = oneshot::channel();
+        tokio::task::spawn_blocking(move || {
             let Self {
                 redirect,
                 _claim: claim,
@@ -86,6 +87,9 @@ impl RedirectedServer {
             warn_unless_ended(redirect.end(DOCKER_DNS));
             drop((claim, server));
             weave_sockets::release(|key, _| matches!(key, Key::Container(inode, _) if *inode == netns.ino));
+            // Docker need not wait for the last copy to close, which takes the kernel about 25 ms.
+            let _ = end.send(());
+            drop(redirect);
         });
         let _ = ended.await;
     }
