@@ -59,6 +59,10 @@ impl Entry {
         }
     }
 
+    fn data_root(&self) -> Option<PathBuf> {
+        internals::data_root(self.directory.as_ref()?).map(Path::to_owned)
+    }
+
     fn is_stopped_by(&self, signal: i32) -> bool {
         signal == self.stop_signal || TERMINATION_SIGNALS.contains(&signal)
     }
@@ -84,18 +88,21 @@ pub(crate) struct Known {
     endpoints: Endpoints,
     /// Entries by ID. The lock is held while the node is told, so that it learns of changes in their order.
     entries: Mutex<BTreeMap<String, Entry>>,
+    /// Data directories in which the engine has kept containers.
+    pub(crate) data_roots: Mutex<BTreeSet<PathBuf>>,
 }
 
 impl Known {
     pub(crate) fn restore(endpoints: Endpoints) -> Self {
         // Without the entries, containers only wait for the API.
-        let saved = endpoints
+        let saved: BTreeMap<String, Entry> = endpoints
             .control()
             .store
             .load_prefixed(PREFIX)
             .unwrap_or_default();
         Self {
             endpoints,
+            data_roots: Mutex::new(saved.values().filter_map(Entry::data_root).collect()),
             entries: Mutex::new(saved),
         }
     }
@@ -116,6 +123,7 @@ impl Known {
         let id = &found.id;
         let mut entries = self.entries.lock().await;
         let entry = Entry::of(found, entries.get(id));
+        self.data_roots.lock().await.extend(entry.data_root());
         let readiness = if found.is_unready || entry.signalled.is_some() {
             Readiness::Unready
         } else {
@@ -193,14 +201,6 @@ impl Known {
         let with_time = |(id, directory): (String, PathBuf)| Some((id, internals::write_time(&directory)?));
         let times = spawn_blocking(move || BTreeMap::from_iter(files.into_iter().filter_map(with_time)));
         times.await.unwrap_or_default()
-    }
-
-    /// Returns the data directories in which the engine has kept containers.
-    pub(crate) async fn data_roots(&self) -> BTreeSet<PathBuf> {
-        let entries = self.entries.lock().await;
-        let directories = entries.values().filter_map(|entry| entry.directory.as_deref());
-        let roots = directories.filter_map(internals::data_root);
-        roots.map(Path::to_owned).collect()
     }
 
     /// Describes the container with this directory before it runs. It has an image only if it is known.

@@ -63,7 +63,7 @@ pub(crate) struct Watcher {
     /// Keeper of the Docker network `weave`; `None` if that is not to be created.
     network: Option<Mutex<Keeper>>,
     network_removed: Notify,
-    known: Known,
+    known: Arc<Known>,
     /// Whether the engine sends events.
     is_connected: watch::Sender<bool>,
     /// Whether [`internals::verify`] has succeeded since the engine has connected.
@@ -105,7 +105,7 @@ impl Watcher {
             _ => None,
         };
         Self {
-            known: Known::restore(endpoints.clone()),
+            known: Arc::clone(&finisher.containers),
             is_connected: watch::Sender::default(),
             endpoints,
             docker: settings.api.clone(),

@@ -6,10 +6,9 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result};
-use regex::bytes::Regex;
+use memchr::memmem;
 use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use weave_endpoints::PendingInterface;
@@ -80,12 +79,14 @@ async fn search<T: Send + 'static>(
         let read = read.clone();
         spawn_blocking(move || (0..ATTEMPTS).find_map(|_| read(&root, &database(&root)?)))
     };
-    for root in known.data_roots().await {
+    let roots = known.data_roots.lock().await.clone();
+    for root in roots {
         if let Some(found) = search_in(root).await? {
             return Ok(Some(found));
         }
     }
     let info: Info = availability::during_call(client::get(docker, "/info")).await?;
+    known.data_roots.lock().await.insert(info.docker_root_dir.clone());
     Ok(search_in(info.docker_root_dir).await?)
 }
 
@@ -98,16 +99,15 @@ fn database(root: &Path) -> Option<Vec<u8>> {
 
 /// Returns the other interfaces in the sandbox of the one with the name `own`.
 fn interfaces_beside(database: &[u8], own: &str) -> Option<Vec<PendingInterface>> {
-    static BEGINNING: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(r#""ep_iface":\{"#).ok());
     #[derive(Deserialize)]
     struct Endpoint {
         ep_iface: SavedInterface,
         sandbox: String,
     }
     let mut all = Vec::new();
-    for found in BEGINNING.as_ref()?.find_iter(database) {
+    for start in memmem::find_iter(database, r#""ep_iface":{"#) {
         // The keys of an entry are sorted, so the rest of it is an object with both fields.
-        let rest = b"{".chain(database.get(found.start()..)?);
+        let rest = b"{".chain(database.get(start..)?);
         all.extend(Endpoint::deserialize(&mut serde_json::Deserializer::from_reader(
             rest,
         )));
@@ -133,16 +133,25 @@ fn interfaces_beside(database: &[u8], own: &str) -> Option<Vec<PendingInterface>
     Some(pending.collect())
 }
 
+/// Splits this number of hexadecimal digits off a text.
+fn split_digits(text: &[u8], count: usize) -> Option<(&[u8], &[u8])> {
+    let (digits, rest) = text.split_at_checked(count)?;
+    digits.iter().all(u8::is_ascii_hexdigit).then_some((digits, rest))
+}
+
 /// Returns the ID of the container that has a sandbox, whose path ends in the first 12 digits of its random ID.
 ///
 /// The engine locks the database, so its JSON values are searched as text. Outdated copies do no harm, as a sandbox never
 /// changes its container. No name or label can pose as an entry, as its quotes would be escaped.
 fn owner<'a>(database: &'a [u8], sandbox: &str) -> Option<&'a str> {
-    let prefix = regex::escape(sandbox.rsplit('/').next()?);
-    let pattern = format!(r#"\{{"ID":"{prefix}[0-9a-f]{{52}}","Cid":"([0-9a-f]{{64}})""#);
-    let entry = Regex::new(&pattern).ok()?;
-    let ids = entry.captures_iter(database).filter_map(|found| found.get(1));
-    let mut ids = BTreeSet::from_iter(ids.map(|id| id.as_bytes()));
+    let prefix = sandbox.rsplit('/').next()?;
+    let beginning = format!(r#"{{"ID":"{prefix}"#);
+    let container_at = |start: usize| {
+        let (_, rest) = split_digits(database.get(start + beginning.len()..)?, 52)?;
+        let (id, rest) = split_digits(rest.strip_prefix(br#"","Cid":""#)?, 64)?;
+        rest.starts_with(b"\"").then_some(id)
+    };
+    let mut ids = BTreeSet::from_iter(memmem::find_iter(database, &beginning).filter_map(container_at));
     if ids.len() > 1 {
         return None;
     }

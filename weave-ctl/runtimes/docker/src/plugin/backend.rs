@@ -14,9 +14,7 @@ use weave_types::address::{Address, Cidr, IpNetwork};
 use weave_types::ipv6_range::Ipv6Range;
 use weave_types::network::{Holder, Network, NetworkSpec, Networks};
 
-use super::starting::Starts;
-use super::{Refusal, joining, server, successor};
-use crate::DockerContainer;
+use super::{Refusal, successor};
 
 /// Time limit for an address. Docker doesn't wait much longer for a plugin.
 const ADDRESS_TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
@@ -91,21 +89,6 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
         _: &[IpNetwork],
     ) -> impl Future<Output = Result<Mac, Refusal>> + Send {
         std::future::ready(Err(Refusal::NotRunning))
-    }
-
-    /// Applies network policy to an endpoint that joins a sandbox, and returns its container, if that can be found.
-    fn admit(
-        &self,
-        _docker: &str,
-        _request: &server::Request,
-        _starts: &Starts,
-    ) -> impl Future<Output = Result<Option<DockerContainer>, Refusal>> + Send {
-        std::future::ready(Ok(None))
-    }
-
-    /// Applies network policy to the other interfaces of an endpoint's container.
-    fn admit_others(&self, _endpoint: &str) -> impl Future<Output = ()> + Send {
-        std::future::ready(())
     }
 
     /// Deletes the interface of an endpoint, if it exists.
@@ -223,19 +206,6 @@ impl Backend for Endpoints {
         request.wanted = addresses.iter().copied().map(Wanted::Exact).collect();
         let attached = self.lock(request.record.key()).await.attach(request).await?;
         Ok(attached.log().interface.mac.unwrap_or_default())
-    }
-
-    async fn admit(
-        &self,
-        docker: &str,
-        request: &server::Request,
-        starts: &Starts,
-    ) -> Result<Option<DockerContainer>, Refusal> {
-        joining::admit(self, docker, request, starts).await
-    }
-
-    async fn admit_others(&self, endpoint: &str) {
-        joining::admit_others(self, endpoint).await;
     }
 
     async fn delete_endpoint(&self, id: &str) -> Result<(), Error> {

@@ -19,7 +19,7 @@ use super::options::{self, Kind, Known, Networks};
 use super::routes::MulticastRoutes;
 use super::server::Request;
 use super::starting::Starts;
-use super::{Refusal, primary};
+use super::{Refusal, joining, primary};
 
 /// Network driver, as registered at Docker.
 #[derive(Clone, Debug)]
@@ -224,7 +224,10 @@ impl<B: Backend> Plugin<B> {
                 .assign(&request.endpoint_id, &request.sandbox_key)
                 .await;
         let routes = has_route.then_some(routes);
-        let container = self.backend.admit(&self.docker, request, &self.starts).await?;
+        let container = match &self.finisher {
+            Some(finisher) => joining::admit(finisher, &self.docker, request, &self.starts).await?,
+            None => None,
+        };
         let network = self.networks.get(&request.network_id).unwrap_or_default();
         if let Some(service) = container
             .as_ref()
@@ -249,9 +252,11 @@ impl<B: Backend> Plugin<B> {
 
     /// Handles `EndpointOperInfo`. Docker would ignore an error.
     pub(super) async fn finish_endpoint(&self, id: &str) {
-        self.backend.admit_others(id).await;
         if let Some(finisher) = &self.finisher {
-            finisher.finish(id).await;
+            tokio::join!(
+                joining::admit_others(&finisher.endpoints, id),
+                finisher.finish(id)
+            );
         }
     }
 

@@ -28,7 +28,7 @@ use super::options::{Known, Networks};
 use super::server::Request;
 use super::{gateway_bridge, primary};
 use crate::service::Settings;
-use crate::{DockerContainer, availability};
+use crate::{DockerContainer, availability, known};
 
 /// Interval at which an older engine's progress is checked. The first process starts about 0.1 s after its last step.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -89,7 +89,8 @@ struct Pending {
 
 /// Completes the networks of one engine's containers.
 pub(crate) struct Finisher {
-    endpoints: Endpoints,
+    pub(super) endpoints: Endpoints,
+    pub(crate) containers: Arc<known::Known>,
     pub(crate) networks: Arc<Networks>,
     pub(crate) dns: ContainerDns,
     /// Address of the engine; empty if there is none.
@@ -106,6 +107,7 @@ impl Finisher {
     pub(crate) fn new(endpoints: Endpoints, settings: &Settings, dns: ContainerDns) -> Self {
         let file = settings.paths.data_dir.join(super::options::FILE_NAME);
         Self {
+            containers: Arc::new(known::Known::restore(endpoints.clone())),
             endpoints,
             networks: Arc::new(Networks::load(file)),
             dns,

@@ -4,13 +4,15 @@
 //! engine's [`internals`] do. If anything is missing, the port stays closed until the watcher describes the running container.
 //! One that has, or may have, the label `weave.egress` does not start then.
 
+use std::sync::Arc;
+
 use anyhow::Result;
-use tokio::task::spawn_blocking;
 use weave_endpoints::Endpoints;
 use weave_linux::plugin_pair;
 use weave_policy::sandbox::LABEL;
 
 use super::Refusal;
+use super::finishing::Finisher;
 use super::server::Request;
 use super::starting::{Start, Starts};
 use crate::known::Known;
@@ -29,7 +31,7 @@ enum Sandboxes {
 /// # Errors
 /// If that fails, and the container has or may have the label `weave.egress`, or has a bandwidth limit.
 pub(super) async fn admit(
-    endpoints: &Endpoints,
+    finisher: &Finisher,
     docker: &str,
     request: &Request,
     starts: &Starts,
@@ -37,9 +39,8 @@ pub(super) async fn admit(
     if docker.is_empty() {
         return Ok(None);
     }
-    let owned = endpoints.clone();
-    let known = spawn_blocking(move || Known::restore(owned)).await;
-    let known = known.map_err(|_| Refusal::NotRunning)?;
+    let endpoints = &finisher.endpoints;
+    let known = Arc::clone(&finisher.containers);
     let has_rules = endpoints.control().host.policy().may_have_rules();
     let found = internals::container(&known, docker, &request.sandbox_key).await;
     let described = found.as_ref().ok().cloned();

@@ -38,7 +38,7 @@ const PORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Container that joins a weave network.
 pub(super) struct Start {
     pub(super) endpoints: Endpoints,
-    pub(super) known: Known,
+    pub(super) known: Arc<Known>,
     /// Address of the engine.
     pub(super) docker: String,
     pub(super) container: DockerContainer,
