@@ -65,22 +65,21 @@ impl Port {
         let Some(bridge) = host.find_link(NAME).await? else {
             return Ok(None);
         };
-        // Listing the ports gives their namespaces IDs.
-        let ports = host.ports(bridge.index).await?;
-        let Some(nsid) = host.nsid_of(container).await? else {
-            return Ok(None);
-        };
-        let Some(link) = ports.iter().find(|port| port.peer_nsid == Some(nsid)) else {
+        let is_port = |link: &Link| link.master == Some(bridge.index);
+        let Some(link) = host.links_into(container).await?.into_iter().find(is_port) else {
             return Ok(None);
         };
         let bridge_mac = bridge.mac.unwrap_or_default();
         // A bridge that was made by hand borrows the address of a port, which would change under the filters.
-        if ports.iter().any(|port| port.mac == bridge.mac) {
+        let lenders = host
+            .links_where(|link| is_port(link) && link.mac == bridge.mac)
+            .await?;
+        if !lenders.is_empty() {
             host.set_mac(&bridge, bridge_mac).await?;
         }
         Ok(Some(Self {
             host: host.clone(),
-            link: link.clone(),
+            link,
             bridge_mac,
         }))
     }

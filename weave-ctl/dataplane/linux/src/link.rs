@@ -275,7 +275,10 @@ impl Netlink {
     }
 
     /// Returns the device with this index in the namespace `nsid`, if it exists.
-    pub(crate) async fn link_in(&self, nsid: i32, index: u32) -> Result<Option<Link>, NetError> {
+    ///
+    /// # Errors
+    /// If the kernel refuses.
+    pub async fn link_in(&self, nsid: i32, index: u32) -> Result<Option<Link>, NetError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
         message.attributes.push(LinkAttribute::IfNetnsId(nsid));
@@ -297,9 +300,17 @@ impl Netlink {
     /// # Errors
     /// If the kernel does not list the devices.
     pub async fn links(&self) -> Result<Vec<Link>, NetError> {
+        self.links_where(|_| true).await
+    }
+
+    /// Returns the selected devices.
+    ///
+    /// # Errors
+    /// If the kernel does not list the devices.
+    pub async fn links_where(&self, is_selected: impl Fn(&Link) -> bool) -> Result<Vec<Link>, NetError> {
         match &self.link_table {
-            Some(table) => table.lock().await.list(self).await,
-            None => self.dump_links().await,
+            Some(table) => table.lock().await.list(self, is_selected).await,
+            None => Ok(self.dump_links().await?.into_iter().filter(is_selected).collect()),
         }
     }
 
@@ -334,9 +345,17 @@ impl Netlink {
     /// # Errors
     /// If the kernel does not list the devices.
     pub async fn ports(&self, bridge: u32) -> Result<Vec<Link>, NetError> {
-        let mut all = self.links().await?;
-        all.retain(|link| link.master == Some(bridge));
-        Ok(all)
+        self.links_where(|link| link.master == Some(bridge)).await
+    }
+
+    /// Returns the devices whose other ends are in a namespace.
+    pub(crate) async fn links_into(&self, ns: &crate::Netns) -> Result<Vec<Link>, NetError> {
+        // Reading a device gives the namespace of its other end an ID.
+        self.links_where(|_| false).await?;
+        match self.nsid_of(ns).await? {
+            Some(nsid) => self.links_where(|link| link.peer_nsid == Some(nsid)).await,
+            None => Ok(Vec::new()),
+        }
     }
 
     /// Returns the IPv4 addresses of a device, oldest first.

@@ -55,8 +55,12 @@ impl LinkTable {
         self.stale.extend(selected.map(|link| link.index));
     }
 
-    /// Returns all devices, ascending by index. Cancel safe.
-    pub(crate) async fn list(&mut self, nl: &Netlink) -> Result<Vec<Link>, NetError> {
+    /// Returns the selected devices, ascending by index. Cancel safe.
+    pub(crate) async fn list(
+        &mut self,
+        nl: &Netlink,
+        is_selected: impl Fn(&Link) -> bool,
+    ) -> Result<Vec<Link>, NetError> {
         self.read_notifications();
         self.invalidate(|link| !is_reported(link));
         if self.stale.len() > MAX_REQUESTS || self.dumped_at.is_none_or(|at| at.elapsed() > MAX_AGE) {
@@ -72,7 +76,12 @@ impl LinkTable {
             };
             self.stale.remove(&index);
         }
-        Ok(self.by_index.values().cloned().collect())
+        Ok(self
+            .by_index
+            .values()
+            .filter(|link| is_selected(link))
+            .cloned()
+            .collect())
     }
 
     fn read_notifications(&mut self) {

@@ -1,9 +1,12 @@
 //! Finds the network namespaces of this host and their containers through `/proc` and `/run/netns`.
 
+mod finder;
+
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::PathBuf;
 
+pub use self::finder::Finder;
 use super::container::{Container, anonymous_id, path_of_pid, resolve};
 use super::netns::{NAME_DIRS, NetnsId};
 use super::{Netlink, Netns};
@@ -162,14 +165,7 @@ async fn open_with_nsid(nl: &Netlink, found: &Found) -> Option<(i32, Container)>
     Some((nl.nsid_of(&container.ns).await.ok()??, container))
 }
 
-impl<'a> ByNsid<'a> {
-    /// Returns a list without containers.
-    #[must_use]
-    pub fn empty(nl: &'a Netlink) -> Self {
-        let known = HashMap::new();
-        Self { nl, known }
-    }
-
+impl ByNsid<'_> {
     /// Returns the IDs of all containers.
     #[must_use]
     pub fn ids(&self) -> Vec<i32> {

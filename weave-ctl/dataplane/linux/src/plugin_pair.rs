@@ -42,14 +42,12 @@ pub struct Interface {
 /// If the kernel refuses.
 pub async fn interfaces(host: &Netlink, guest: &Netlink) -> Result<Vec<Interface>, NetError> {
     let mut all = Vec::new();
-    for link in guest.links().await? {
-        if let Some(peer) = link.peer
+    for port in host.links_into(guest.ns()).await? {
+        if port.name.starts_with(HOST_END)
+            && let Some(peer) = port.peer
+            && let Some(link) = guest.link_by_index(peer).await?
             && link.up
-            && link.peer_nsid.is_some()
-            && let Some(port) = host.link_by_index(peer).await?
-            && port.name.starts_with(HOST_END)
-            && port.peer == Some(link.index)
-            && crate::secondary::leads_into(host, &port, guest.ns()).await?
+            && link.peer == Some(port.index)
         {
             let addresses = guest.all_addresses_in(None, link.index).await?;
             all.push(Interface {

@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use weave_linux::bridge::is_port;
 use weave_linux::link::Link;
 use weave_linux::listeners::{self, Reports};
-use weave_linux::namespaces::{self, ByNsid};
-use weave_linux::{Mac, NetError};
+use weave_linux::namespaces::Finder;
+use weave_linux::{Mac, NetError, ticks};
 use weave_node::Input;
 use weave_node::multicast::Groups;
 
@@ -45,10 +45,40 @@ struct Port {
     mac: Option<Mac>,
     /// Whether `groups` need not be read again.
     is_current: bool,
-    /// Number of readings since all containers were read.
+    /// Time at which it is read even without a message.
+    due: Instant,
+    /// Number of readings since the last such time.
     readings: u32,
     /// `None` for all groups.
     groups: Option<Groups>,
+}
+
+impl Port {
+    fn new(host: &Shared, link: Link) -> Self {
+        // A port that weave has not made, or that may send in the name of others, may also listen for them.
+        let mac = if is_port(&link.name) {
+            ports::checked_mac(&host.config, &link)
+        } else {
+            None
+        };
+        Self {
+            link,
+            mac,
+            is_current: false,
+            due: Instant::now() + SOON,
+            readings: 0,
+            groups: None,
+        }
+    }
+
+    /// Returns the ID of the container's namespace, and the index of its interface there; `None` if it gets all groups.
+    fn followed_end(&self, host: &Shared) -> Option<(i32, u32)> {
+        // A sandbox cannot send the messages that would tell of a change.
+        if self.mac.is_none() || self.readings >= MAX_READINGS || host.policy.may_be_sandbox(&self.link) {
+            return None;
+        }
+        self.link.peer_nsid.zip(self.link.peer)
+    }
 }
 
 /// Runs for ever.
@@ -67,32 +97,28 @@ async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
     let bridge = host.nl.link(&host.config.options.weave_bridge).await?;
     let reports = Reports::open(host.nl.ns(), bridge.index).await?;
     let mut ports = BTreeMap::new();
-    let mut containers = ByNsid::empty(&host.nl);
-    let mut due = Instant::now() + REREAD;
+    let mut containers = Finder::default();
     loop {
         let began = Instant::now();
         let found = host.nl.link_by_index(bridge.index).await?;
         found.ok_or_else(|| NetError::NoBridge(bridge.name.clone()))?;
-        if read(host, bridge.index, &mut ports, &mut containers).await? {
-            due = due.min(began + SOON);
-        }
+        read(host, bridge.index, &mut ports, &mut containers).await?;
+        let due = ports
+            .values()
+            .map(|port| port.due)
+            .fold(ticks::next(REREAD), Instant::min);
         sleep((4 * began.elapsed()).clamp(PAUSE.0, PAUSE.1)).await;
         // Messages of other hosts' containers pass the bridge too.
         loop {
             let senders = tokio::select! {
                 senders = reports.senders() => senders,
                 () = host.links_changed.notified() => break,
-                () = sleep_until(due) => None,
+                () = sleep_until(due) => break,
             };
-            let Some(senders) = senders else {
-                due = Instant::now() + REREAD;
-                for port in ports.values_mut() {
-                    port.is_current = false;
-                    port.readings = 0;
-                }
-                break;
+            // Lost messages may be anybody's.
+            let has_sent = |mac: Option<Mac>| {
+                mac.is_some_and(|mac| senders.as_ref().is_none_or(|all| all.contains(&mac)))
             };
-            let has_sent = |mac: Option<Mac>| mac.is_some_and(|mac| senders.contains(&mac));
             for port in ports.values_mut() {
                 port.is_current &= !has_sent(port.mac) || port.readings > MAX_READINGS;
             }
@@ -104,57 +130,38 @@ async fn follow_bridge(host: &Shared) -> Result<Infallible, NetError> {
     }
 }
 
-/// Reads the ports that are not current, and tells the node and the worker. Returns whether a port is new or has changed.
-/// `containers` are kept from one call to the next, because listing them reads all of `/proc`.
-async fn read<'a>(
-    host: &'a Shared,
+/// Reads the ports that are new, due or not current, and tells the node and the worker.
+async fn read(
+    host: &Shared,
     bridge: u32,
     ports: &mut BTreeMap<u32, Port>,
-    containers: &mut ByNsid<'a>,
-) -> Result<bool, NetError> {
+    containers: &mut Finder,
+) -> Result<(), NetError> {
     let mut links = host.nl.ports(bridge).await?;
     // The ports of the overlays are isolated.
     links.retain(|link| link.running && !link.port.is_some_and(|port| port.isolated));
     let mut earlier = std::mem::take(ports);
-    let mut has_changed = false;
-    let mut has_listed = false;
     for link in links {
         let known = earlier.remove(&link.index).filter(|port| port.link == link);
-        has_changed |= known.is_none();
-        let readings = known.as_ref().map_or(1, |port| port.readings + 1);
-        if let Some(port) = known.filter(|port| port.is_current) {
-            ports.insert(link.index, port);
-            continue;
+        let mut port = known.unwrap_or_else(|| Port::new(host, link));
+        if port.due <= Instant::now() {
+            port.due = ticks::next(REREAD);
+            port.is_current = false;
+            port.readings = 0;
         }
-        // A port that weave has not made, or that may send in the name of others, may also listen for them.
-        let mac = if is_port(&link.name) {
-            ports::checked_mac(&host.config, &link)
-        } else {
-            None
-        };
-        let mut groups = None;
-        // A sandbox cannot send the messages that would tell of a change.
-        let is_followed = readings <= MAX_READINGS && !host.policy.may_be_sandbox(&link);
-        if is_followed && let (Some(_), Some(_), Some(index)) = (mac, link.peer_nsid, link.peer) {
-            let mut container = containers.open(link.peer_nsid).await;
-            if container.is_none() && !has_listed {
-                *containers = namespaces::by_nsid(&host.nl).await;
-                has_listed = true;
-                container = containers.open(link.peer_nsid).await;
-            }
-            if let Some(container) = container {
-                groups = listeners::joined_by_container(&container.ns, index).await;
-            }
-        }
-        groups.take_if(|groups| groups.len() > MAX_GROUPS);
-        let port = Port {
-            link,
-            mac,
-            groups,
-            is_current: true,
-            readings,
-        };
         ports.insert(port.link.index, port);
+    }
+    containers.refresh();
+    for port in ports.values_mut().filter(|port| !port.is_current) {
+        port.groups = None;
+        if let Some((nsid, index)) = port.followed_end(host)
+            && let Some(ns) = containers.open(&host.nl, nsid).await
+        {
+            let groups = listeners::joined_by_container(&ns, index).await;
+            port.groups = groups.filter(|groups| groups.len() <= MAX_GROUPS);
+        }
+        port.readings += 1;
+        port.is_current = true;
     }
     let listed = ports
         .iter()
@@ -169,5 +176,5 @@ async fn read<'a>(
     }
     host.listeners.send_modify(|listeners| listeners.ports = listed);
     host.node.tell(Input::Groups(all)).await;
-    Ok(has_changed)
+    Ok(())
 }

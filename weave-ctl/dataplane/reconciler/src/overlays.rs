@@ -353,8 +353,15 @@ impl Overlays {
         repairs.add("overlay", format!("{TAP} {fault}"), result.await);
     }
 
-    /// Pins the maps again, and attaches the programs that another program has detached.
-    pub(crate) async fn repair_programs(&mut self, nl: &Netlink, links: &[Link], repairs: &mut Repairs) {
+    /// Pins the maps again, and attaches the programs that another program has detached. Those of ports are many, so they are
+    /// checked only if `are_ports_due`, or if anything else has needed a repair.
+    pub(crate) async fn repair_programs(
+        &mut self,
+        nl: &Netlink,
+        links: &[Link],
+        are_ports_due: bool,
+        repairs: &mut Repairs,
+    ) {
         let Ok(datapath) = self.port_programs() else {
             return;
         };
@@ -363,7 +370,12 @@ impl Overlays {
             repairs.add("program", "the BPF maps were not pinned", pinned.map(drop));
         }
         let mode = datapath.mode();
-        for (hook, name, index) in datapath.hooks() {
+        let mut hooks = datapath.hooks();
+        hooks.sort_by_key(|(_, name, _)| bridge::is_port(name));
+        for (hook, name, index) in hooks {
+            if bridge::is_port(&name) && !are_ports_due && repairs.is_empty() {
+                break;
+            }
             let is_filter = hook == Hook::ToPort || mode == Mode::Clsact && hook != Hook::Netkit;
             let is_attached = if is_filter {
                 nl.has_filter(index, hook.direction(), PRIORITY).await.ok()

@@ -73,6 +73,11 @@ pub(crate) struct Ports {
     deadline: Option<Now>,
 }
 
+/// Returns the interval at which polling this many containers costs as much as polling any other number.
+pub(crate) fn polling_interval(containers: usize) -> Duration {
+    Duration::from_secs(containers as u64)
+}
+
 pub(crate) fn info(link: &Link) -> PortInfo {
     let sender = link.identity().map(
         |Identity {

@@ -20,8 +20,9 @@ use weave_types::Now;
 use crate::handle::Shared;
 use crate::overlays::Overlays;
 
-/// Interval at which the interfaces of all containers are listed. The host gets no notification of one without a port.
-const LIST_INTERVAL: Duration = Duration::from_secs(15);
+/// Bounds of the interval at which all containers' interfaces are listed. The host gets no notification of one without a port.
+const MIN_LIST_INTERVAL: Duration = Duration::from_secs(15);
+const MAX_LIST_INTERVAL: Duration = Duration::from_secs(60);
 
 const FLOW_COUNTS: Function = Function {
     effect: "'weave flows' misses the traffic on an interface that weave has not made",
@@ -95,11 +96,40 @@ impl SecondaryPorts {
             self.tell(host).await;
         }
         let Some(nsid) = link.peer_nsid else { return Ok(()) };
-        let is_known = self.found.containers.contains_key(&nsid);
-        // Either the first port of a container, or a further interface.
-        if is_port(&link.name) != is_known {
+        let container = self.found.containers.get(&nsid);
+        // Only the first port of a container, and its further interfaces, are of interest.
+        if is_port(&link.name) == container.is_some() {
+            return Ok(());
+        }
+        let is_listed = container
+            .zip(link.peer)
+            .is_some_and(|(all, peer)| all.filtered.contains(&peer));
+        let is_adopted = self
+            .found
+            .ports
+            .get(&link.index)
+            .is_some_and(|(info, _)| info.netns_id == Some(nsid));
+        if is_listed && is_adopted {
+            self.complete(host, overlays, link.index).await?;
+        } else {
             self.list(host, overlays, nsid).await?;
-            self.tell(host).await;
+        }
+        self.tell(host).await;
+        Ok(())
+    }
+
+    /// Reads an adopted port again, whose container may have got its addresses by now.
+    async fn complete(
+        &mut self,
+        host: &Shared,
+        overlays: &mut Overlays,
+        ifindex: u32,
+    ) -> Result<(), NetError> {
+        if let Some(port) = host.nl.link_by_index(ifindex).await?
+            && let Some((nsid, peer)) = port.peer_nsid.zip(port.peer)
+            && let Some(interface) = host.nl.link_in(nsid, peer).await?
+        {
+            unless_gone(self.adopt(host, overlays, port, nsid, &interface).await)?;
         }
         Ok(())
     }
@@ -133,7 +163,8 @@ impl SecondaryPorts {
             let unfinished = BTreeSet::from_iter(unfinished.filter_map(|link| link.peer_nsid));
             attached.retain(|nsid| unfinished.contains(nsid) || !self.found.containers.contains_key(nsid));
         } else {
-            self.next_listing = now + LIST_INTERVAL;
+            let interval = crate::ports::polling_interval(attached.len());
+            self.next_listing = now + interval.clamp(MIN_LIST_INTERVAL, MAX_LIST_INTERVAL);
         }
         let mut result = Ok(());
         for nsid in attached {

@@ -32,7 +32,7 @@ use crate::external::ExternalSubnets;
 use crate::failures::Failures;
 use crate::handle::Shared;
 use crate::overlays::Overlays;
-use crate::ports::Ports;
+use crate::ports::{Ports, polling_interval};
 use crate::repairs::REPAIR_LIMIT;
 use crate::routes::Routes;
 use crate::secondary::{PendingInterface, SecondaryPorts};
@@ -47,6 +47,8 @@ const CHECK_MAPS: Duration = Duration::from_secs(1);
 const CLOCK_STEP: Duration = Duration::from_secs(5);
 /// Interval between reconciliations if no notification arrives. The kernel does not report detached programs.
 const RECONCILE: Duration = Duration::from_secs(5);
+/// Longest interval between checks of the programs at ports, which takes two requests for each.
+const MAX_PORT_CHECK: Duration = Duration::from_secs(30);
 /// Delay of a reconciliation after a notification, as changes usually come in groups.
 const RECONCILE_DELAY: Duration = Duration::from_millis(200);
 /// Interval at which old MAC addresses are deleted (wire.md 6.9).
@@ -92,6 +94,7 @@ struct Deadlines {
     maps: Now,
     clock: Now,
     reconcile: Now,
+    port_programs: Now,
     sweep: Now,
     resolve: Now,
 }
@@ -642,7 +645,14 @@ impl Worker {
         // The node takes the first scan of the ports for complete knowledge.
         let adopted = self.secondary.scan(host, overlays, now, &links).await;
         self.ports.scan(host, overlays, bridge.index, &links).await;
-        overlays.repair_programs(&host.nl, &links, repairs).await;
+        let are_ports_due = self.due.port_programs <= now;
+        if are_ports_due {
+            let ports = links.iter().filter(|link| is_port(&link.name)).count();
+            self.due.port_programs = now + polling_interval(ports).min(MAX_PORT_CHECK);
+        }
+        overlays
+            .repair_programs(&host.nl, &links, are_ports_due, repairs)
+            .await;
         for port in bandwidth::reconcile(&host.nl, &links).await? {
             let fault = format!("{port} had lost its bandwidth limit");
             repairs.add("container", fault, Ok::<_, NetError>(()));

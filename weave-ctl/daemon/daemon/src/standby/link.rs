@@ -127,6 +127,8 @@ struct Connection {
     channel: Channel,
     /// Sockets that the standby process holds.
     mirrored: BTreeMap<Key, Mirrored>,
+    /// Whether nothing has happened since `mirrored` was compared with the table.
+    is_current: bool,
     /// Whether it runs another program than this daemon, as after an upgrade.
     is_outdated: bool,
 }
@@ -143,6 +145,9 @@ impl Mirror {
             let mut has_heartbeat = false;
             let mut waiters = Vec::new();
             for event in std::iter::once(first).chain(inbox.try_iter()) {
+                if let Some(connection) = &mut self.connection {
+                    connection.is_current &= matches!(event, Event::Heartbeat);
+                }
                 match event {
                     Event::TableChanged => {}
                     Event::Heartbeat => has_heartbeat = true,
@@ -239,6 +244,7 @@ impl Mirror {
         let mut connection = Connection {
             channel: self.open_channel()?,
             mirrored: BTreeMap::new(),
+            is_current: false,
             is_outdated: false,
         };
         match self.fetch_sockets(&mut connection) {
@@ -293,7 +299,10 @@ fn terminate(channel: Channel) {
 
 impl Connection {
     fn update(&mut self, is_serving: bool, has_heartbeat: bool) -> io::Result<()> {
-        self.send_changes(is_serving)?;
+        if !self.is_current {
+            self.send_changes(is_serving)?;
+            self.is_current = true;
+        }
         if has_heartbeat {
             self.channel.send(&Request::Heartbeat, None)?;
         }

@@ -34,14 +34,12 @@ pub(super) struct Container<'a> {
 
 /// Returns the containers behind the ports with these interface indices. Those that have ended are left out.
 pub(super) async fn containers<'a>(nl: &Netlink, world: &'a World, ports: Vec<u32>) -> Vec<Container<'a>> {
-    if ports.is_empty() {
-        return Vec::new();
-    }
-    let namespaces = weave_linux::namespaces::by_nsid(nl).await;
+    let mut namespaces = weave_linux::namespaces::Finder::default();
     let mut found = Vec::new();
     for ifindex in ports {
         if let Some(port) = world.ports.get(&ifindex)
-            && let Some(ns) = namespaces.open(port.netns_id).await.map(|container| container.ns)
+            && let Some(nsid) = port.netns_id
+            && let Some(ns) = namespaces.open(nl, nsid).await
         {
             found.push(Container { ifindex, port, ns });
         }

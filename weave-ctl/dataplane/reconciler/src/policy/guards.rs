@@ -60,16 +60,13 @@ impl Guards {
         let in_use = BTreeSet::from_iter(world.ports.values().filter_map(|port| port.netns_id));
         self.0.retain(|nsid, _| in_use.contains(nsid));
         let changes = self.changes(world, interfaces);
-        if changes.is_empty() {
-            return failed;
-        }
-        let containers = namespaces::by_nsid(nl).await;
+        let mut containers = namespaces::Finder::default();
         for (nsid, wanted) in changes {
-            let container = containers.open(Some(nsid)).await;
+            let container = containers.open(nl, nsid).await;
             let Some(entry) = wanted else {
                 self.0.remove(&nsid);
                 if let Some(container) = container {
-                    record(world, nsid, &container_guard::remove(&container.ns).await);
+                    record(world, nsid, &container_guard::remove(&container).await);
                 }
                 continue;
             };
@@ -78,7 +75,7 @@ impl Guards {
             let Some(guard) = entry.current_guard(nl, world, nsid).await else {
                 continue;
             };
-            match guard.replace(&container.ns).await {
+            match guard.replace(&container).await {
                 Err(error) if entry.guard.limits_lookups => {
                     failed.insert(entry.port, error.to_string());
                     continue;
