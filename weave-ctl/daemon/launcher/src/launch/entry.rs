@@ -356,9 +356,6 @@ impl Entry {
             let roster = Roster::create(&recovery, (key.public(), host));
             save(roster.ok_or_else(|| Failure::error("The nickname is not valid."))?)?;
             print_recovery_key(&recovery);
-            out(
-                "Without IPsec in the kernel, encrypted traffic runs at about a fifth of full speed. On a LAN where nobody can read or forge packets, --trusted-subnets turns encryption off.\n\n",
-            );
             return Ok(Vec::new());
         };
         progress("Asking the host that issued the token...");
