@@ -22,6 +22,7 @@ use crate::{Env, Outcome, note};
     idle        reachable in a large cluster; the next packet opens a path\n  \
     blocked     connected, but container traffic does not pass\n  \
     down        not reachable\n\n\
+    A path is marked (unencrypted) in a trusted subnet, and in a cluster without keys or a password.\n\
     'weave ping HOST' explains a path; 'weave status paths' lists the others.\n\n\
     Examples:\n  weave hosts\n  weave hosts --keys\n  weave hosts --grants\n  weave hosts --json | jq -r '.hosts[].version'")]
 pub(crate) struct HostsArgs {
@@ -159,11 +160,16 @@ fn path_cells(row: &Row) -> [String; 6] {
         ),
         Path::Excluded => "-",
     };
+    let remark = if row.encrypted == Some(false) {
+        " (unencrypted)"
+    } else {
+        ""
+    };
     [
         row.name.clone(),
         or_dash(row.role.as_ref()),
         or_dash(row.address),
-        path.to_owned(),
+        format!("{path}{remark}"),
         or_dash(row.round_trip_micros.map(latency)),
         or_dash(row.version.as_ref()),
     ]

@@ -44,6 +44,8 @@ pub struct Row {
     /// Address at which this host reaches it, or last did.
     pub address: Option<IpAddr>,
     pub path: Path,
+    /// Whether container traffic on the path is encrypted.
+    pub encrypted: Option<bool>,
     /// Nickname of the relay.
     pub via: Option<String>,
     /// Why the path is not the fastest, or is down.
@@ -106,6 +108,7 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
         if let Some(relay) = relays.get(peer) {
             let host = report.router.peers.iter().find(|host| host.name == *relay);
             row.path = Path::Relayed;
+            row.encrypted = row.encrypted.or_else(|| encryption_via(relay, report));
             row.via = Some(host.map_or(relay, |host| &host.nick_name).clone());
         }
         rows.push(row);
@@ -113,6 +116,16 @@ pub fn list(report: &Report, view: &ClusterView) -> Vec<Row> {
     add_failed_attempts(&mut rows, report);
     rows.sort_by(|a, b| a.name.cmp(&b.name));
     rows
+}
+
+/// Returns whether a path is encrypted whose hops each decide that for themselves. This host knows only the first one.
+fn encryption_via(relay: &str, report: &Report) -> Option<bool> {
+    let (first_hop, _) = report.router.remotes().find(|(_, remote)| remote.name == relay)?;
+    if first_hop.is_encrypted() {
+        None
+    } else {
+        Some(false)
+    }
 }
 
 fn ip_of(address: &str) -> Option<IpAddr> {
@@ -154,6 +167,7 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
             .clone()
             .or_else(|| remote.fallback.as_ref().map(ToString::to_string));
         if connection.state == State::Established {
+            row.encrypted = Some(connection.is_encrypted());
             row.path = match remote.overlay {
                 OverlayInUse::Sleeve if remote.is_over_tcp => Path::SleeveOverTcp,
                 OverlayInUse::Sleeve => Path::Sleeve,
@@ -164,6 +178,9 @@ fn add_path(row: &mut Row, peer: &str, report: &Report, view: &ClusterView) {
     if let Some(indirect) = router.indirect_peers.iter().find(|one| one.name == peer) {
         row.reason = indirect.explanation();
         row.round_trip_micros = indirect.round_trip_micros;
+        if indirect.is_end_to_end {
+            row.encrypted = Some(true);
+        }
         if let Some(address) = indirect.address {
             row.path = if indirect.is_fast {
                 Path::Fastdp
@@ -256,17 +273,23 @@ mod tests {
         );
         assert_eq!(rows[1].version.as_deref(), Some(WEAVE_NET));
         assert_eq!(rows[1].round_trip_micros, Some(70));
+        assert_eq!(
+            Vec::from_iter(rows.iter().map(|row| row.encrypted)),
+            [None, Some(false), Some(false), None]
+        );
 
         // A direct path takes precedence over the route.
         report.router.indirect_peers.push(weave_api_types::IndirectPeer {
             name: "c".to_owned(),
             address: "192.0.2.1:6783".parse().ok(),
             is_fast: true,
+            is_end_to_end: true,
             round_trip_micros: Some(90),
             ..Default::default()
         });
         let rows = list(&report, &ClusterView::default());
         assert_eq!(rows[2].path, Path::Fastdp);
+        assert_eq!(rows[2].encrypted, Some(true));
         assert_eq!(rows[2].round_trip_micros, Some(90));
     }
 }
