@@ -8,14 +8,18 @@ use crate::{Command, Failure};
 const GROUPS: [(&str, &[&str]); 4] = [
     (
         "This host",
-        &["init", "join", "launch", "restart", "options", "stop", "reset"],
+        &[
+            "init", "join", "launch", "restart", "options", "backup", "stop", "reset",
+        ],
     ),
     ("The cluster", &["hosts", "invite", "revoke"]),
     (
         "Containers",
-        &["ls", "network", "attach", "detach", "expose", "service", "policy"],
+        &[
+            "ls", "compose", "network", "attach", "expose", "service", "policy",
+        ],
     ),
-    ("Troubleshooting", &["doctor", "ping", "flows", "status", "logs"]),
+    ("Troubleshooting", &["doctor", "ping", "flows", "map", "status"]),
 ];
 /// Commands of Weave Net that overlap with those above, or that only its scripts need.
 const WEAVE_NET: [&str; 12] = [
