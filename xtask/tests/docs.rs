@@ -275,6 +275,50 @@ fn links_lead_somewhere() -> Result<()> {
 }
 
 /// mdBook silently leaves out a page that its table of contents lacks.
+/// Returns the first faulty line of each table that Markdown would show as text, or with missing cells.
+fn broken_tables(text: &str) -> Vec<String> {
+    // A bar separates cells even in code, unless it is escaped.
+    let bars = |row: &str| row.replace("\\|", "").matches('|').count();
+    let is_rule = |row: &str| row.contains('-') && row.chars().all(|c| "|-: ".contains(c));
+    let text = prose(text);
+    let lines = Vec::from_iter(text.lines().map(str::trim));
+    let mut broken = Vec::new();
+    for block in lines.split(|line| line.is_empty()) {
+        let Some(start) = block.iter().position(|line| line.starts_with('|')) else {
+            continue;
+        };
+        let fault = match &block[start..] {
+            rows @ [header, rule, ..] if is_rule(rule) => rows.iter().find(|row| bars(row) != bars(header)),
+            rows => rows.first(),
+        };
+        broken.extend(fault.map(ToString::to_string));
+    }
+    broken
+}
+
+#[test]
+fn tables_are_well_formed() -> Result<()> {
+    for faulty in [
+        "| a | b |---|---|\n| 1 | 2 |",
+        "| a |\n|---|\n| `1|2` |",
+        "| a |\n|---|\nText",
+    ] {
+        ensure!(broken_tables(faulty).len() == 1, "{faulty}");
+    }
+    let mut wrong = Vec::new();
+    for (path, text) in files()? {
+        if path.extension().is_some_and(|kind| kind == "md") {
+            wrong.extend(
+                broken_tables(&text)
+                    .iter()
+                    .map(|line| format!("{}: {line}", path.display())),
+            );
+        }
+    }
+    ensure!(wrong.is_empty(), "broken tables:\n{}", wrong.join("\n"));
+    Ok(())
+}
+
 #[test]
 fn each_page_is_in_the_table_of_contents() -> Result<()> {
     let files = files()?;
