@@ -31,7 +31,9 @@ cp -a "%{_topdir}/rpm/usr" "%{buildroot}"
 
 %files
 /usr/bin/weave-ctl
+/usr/lib/systemd/network/*
 /usr/lib/systemd/system/*
+/usr/lib/udev/rules.d/*
 /usr/share/bash-completion/completions/*
 /usr/share/doc/weave
 /usr/share/fish/vendor_completions.d/*

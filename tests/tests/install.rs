@@ -15,7 +15,7 @@ use weave_tests::traffic::Stream;
 const INVENTORY: &str = r"
 ip -o link | cut -d: -f2; ip route; ip rule; ip xfrm policy
 nft --stateless list ruleset
-find /etc/systemd /etc/default /usr/bin /usr/lib/systemd /usr/share/doc /usr/share/man /var/lib /run /sys/fs/bpf \
+find /etc/systemd /etc/default /usr/bin /usr/lib/systemd /usr/lib/udev /usr/share/doc /usr/share/man /var/lib /run /sys/fs/bpf \
     /opt/cni /etc/cni /etc/weave -iname '*weave*' 2>/dev/null | sort
 systemctl list-units --all --no-legend 'weave*'
 cat /proc/[0-9]*/comm 2>/dev/null | grep weave || true";

@@ -10,6 +10,12 @@ use anyhow::{Context, Result};
 use crate::shell::{output_of, root, run};
 
 const UNITS: [&str; 3] = ["weave.service", "weave-standby.service", "weave-plugin.socket"];
+/// Files that keep network managers away from weave's interfaces, each with its directory.
+const EXCLUSIONS: [(&str, &str); 3] = [
+    ("05-weave.link", "lib/systemd/network"),
+    ("05-weave.network", "lib/systemd/network"),
+    ("85-weave.rules", "lib/udev/rules.d"),
+];
 /// Files in `contrib` that the guides ask users to copy.
 const EXAMPLES: [&str; 4] = [
     "alerts.yml",
@@ -47,6 +53,10 @@ impl Sources<'_> {
                 text.replace("/usr/local", prefix),
                 0o644,
             )?;
+        }
+        for (name, place) in EXCLUSIONS {
+            let content = fs::read(root().join("contrib/systemd").join(name))?;
+            write_file(&directory.join(place).join(name), content, 0o644)?;
         }
         for (shell, file) in COMPLETIONS {
             let script = output_of(self.generator, &["completion", shell])

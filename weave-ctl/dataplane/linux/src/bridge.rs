@@ -67,7 +67,10 @@ pub struct BridgeConfig {
 pub async fn ensure(nl: &Netlink, config: &BridgeConfig) -> Result<Link, NetError> {
     let name = &config.name;
     if nl.find_link(name).await?.is_none() {
-        let message = LinkMessageBuilder::<LinkBridge>::new(name).build();
+        // udev replaces a random address, and might do so after the right one has been set.
+        let message = LinkMessageBuilder::<LinkBridge>::new(name)
+            .address(config.mac.to_vec())
+            .build();
         nl.create_link(&format!("create bridge {name}"), message).await?;
     }
     let bridge = nl.link(name).await?;
