@@ -19,6 +19,7 @@ For real hosts, see docs/tutorials/getting-started.md.";
 /// Runs the demo. Fails if any step fails.
 pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()> {
     if !built {
+        setup::need(&[("busybox", "busybox-static")])?;
         if docker {
             setup::need(&setup::DOCKER)?;
         }
@@ -64,22 +65,77 @@ pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()>
     Ok(())
 }
 
-fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
-    heading("Launch, and attach a container on each host");
-    println!("h1# weave launch");
-    first.launch(&[])?;
-    println!("h2# weave launch {}", first.address());
-    second.launch(&[&first.address().to_string()])?;
-    let (one, one_address) = first.attached("c1")?;
-    let (two, two_address) = second.attached("c2")?;
-    println!("h1# weave attach netns:c1\n{one_address}\nh2# weave attach netns:c2\n{two_address}");
-    ensure!(one_address != two_address, "both got the same address");
+/// Prints a command of weave, runs it, and returns its output.
+fn weave(host: &Host, line: &str) -> Result<String> {
+    println!("{}# weave {line}", host.name());
+    host.weave(&Vec::from_iter(line.split(' ')))?.ok()
+}
 
-    heading("From c1 to c2");
-    one.wait_ping(two_address)?;
-    for host in lab.hosts() {
-        host.wait_connections(1, "established fastdp")?;
+/// Creates an encrypted cluster. The hosts share this machine's name and service manager, so they need two further options.
+fn create_cluster(first: &Host, second: &Host) -> Result<()> {
+    println!("h1# weave init");
+    first.weave(&["init", "--no-restart", "--nickname=h1"])?.ok()?;
+    let token = weave(first, "invite --token-only")?;
+    println!("WEAVE1-…\nh2# weave join WEAVE1-…");
+    // A busy machine may need longer than the command waits.
+    let joined = second.weave(&["join", "--no-restart", "--nickname=h2", token.trim()])?;
+    let connected = second.wait_connections(1, "established encrypted");
+    connected.with_context(|| joined.to_string())?;
+    print!("{}", weave(second, "hosts")?);
+    Ok(())
+}
+
+/// Fetches a page from the container `web` by its name.
+fn request_by_name(host: &Host, client: &Container, web: &Container) -> Result<()> {
+    // A container runtime would give the client its resolver.
+    let resolver = weave(host, "expose")?;
+    print!("{resolver}");
+    let directory = host.run_dir().with_file_name("demo");
+    fs::create_dir_all(&directory)?;
+    fs::write(directory.join("resolv.conf"), format!("nameserver {resolver}"))?;
+    fs::write(directory.join("index.html"), "Hello from web on h2\n")?;
+    let directory = directory.to_string_lossy();
+    let _server = web.spawn(&["busybox", "httpd", "-f", "-h", &directory])?;
+
+    println!("client# wget -qO- web.weave.local");
+    let script = r#"mount --bind "$0" /etc && exec busybox wget -Y off -qO- web.weave.local"#;
+    let page = process::wait_for("the page of web", LIMIT, || {
+        client
+            .exec(&["unshare", "--mount", "sh", "-c", script, &directory])?
+            .ok()
+            .map(Some)
+    })?;
+    print!("{page}");
+    Ok(())
+}
+
+fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
+    heading("Create a cluster, and join it");
+    create_cluster(first, second)?;
+
+    heading("A request by name, over the encrypted path");
+    let (one, one_address) = first.attached("client")?;
+    let (two, two_address) = second.attached("web")?;
+    println!("h1# weave attach netns:client\n{one_address}\nh2# weave attach netns:web\n{two_address}");
+    println!("h2# weave dns-add netns:web -h web.weave.local");
+    second
+        .weave(&["dns-add", &two.id(), "-h", "web.weave.local"])?
+        .ok()?;
+    request_by_name(first, &one, &two)?;
+
+    heading("On a LAN that you trust: the fast path without encryption");
+    for (host, other) in [(first, second), (second, first)] {
+        weave(
+            host,
+            &format!("options set --trusted-subnets={}/32", other.ipv4()?),
+        )?;
+        weave(host, "restart")?;
     }
+    for host in lab.hosts() {
+        host.wait_connections(1, "established unencrypted fastdp")?;
+    }
+    one.wait_ping(two_address)?;
+    print!("{}", weave(first, "hosts")?);
     println!("Path:     BPF programs in the kernel, over VXLAN");
     let ping = one
         .exec(&["ping", "-n", "-c", "4", "-i", "0.2", &two_address.to_string()])?
@@ -91,9 +147,10 @@ fn show(lab: &Lab, first: &Host, second: &Host) -> Result<()> {
     println!("ping:     {} ms", average.context("ping gave no summary")?);
     println!("iperf3:   {} Gb/s", iperf3(&one, &two, &two_address.to_string())?);
     println!("bpftool:  {}", map_entries(first)?);
-    lab.hosts()
-        .iter()
-        .try_for_each(|host| host.weave(&["reset"])?.ok().map(drop))
+    for host in [second, first] {
+        host.weave(&["reset", "--force"])?.ok()?;
+    }
+    Ok(())
 }
 
 /// Returns the rate of one TCP stream, in Gb/s.
