@@ -13,7 +13,8 @@ use crate::shell::{root, run as run_command};
 pub fn run() -> Result<()> {
     check_dependencies()?;
     let mut command = Command::new(actionlint()?);
-    run_command(command.arg(".github/workflows/ci.yml").current_dir(root()))
+    command.args([".github/workflows/ci.yml", ".github/workflows/release.yml"]);
+    run_command(command.current_dir(root()))
 }
 
 /// Finds or installs actionlint, which neither Debian nor crates.io has.
