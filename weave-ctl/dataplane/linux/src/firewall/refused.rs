@@ -32,7 +32,10 @@ pub(super) fn rules(bridge: &str) -> String {
 /// Removes the sets from a listing of the table, in which their elements are no change of the rules.
 pub(super) fn without_sets(listing: &str) -> String {
     let blocks = listing.split_inclusive("\n\t}\n");
-    blocks.filter(|block| !block.contains("\tset refused")).collect()
+    // The first block begins with the table's own flags, which must stay.
+    blocks
+        .filter_map(|block| block.split("\tset refused").next())
+        .collect()
 }
 
 /// Returns the address and the incoming interface of each recent sender; none if the sets cannot be read.
@@ -67,4 +70,23 @@ fn sender(element: &[u8]) -> Option<(IpAddr, String)> {
     let address = ipv4.or(<[u8; 16]>::try_from(address).map(IpAddr::from)).ok()?;
     let name = name.split(|byte| *byte == 0).next()?;
     Some((address, String::from_utf8_lossy(name).into_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::without_sets;
+
+    #[test]
+    fn listings_differ_by_their_flags_but_not_by_their_senders() {
+        let compared = |flags: &str, senders: &str| {
+            without_sets(&format!(
+                "table inet weave {{\n{flags}\tset refused4 {{\n\t\tsize 16\n{senders}\t}}\n}}\n"
+            ))
+        };
+        assert_eq!(
+            compared("", ""),
+            compared("", "\t\telements = { \"eth1\" . 192.0.2.1 }\n")
+        );
+        assert_ne!(compared("", ""), compared("\tflags dormant\n\n", ""));
+    }
 }
