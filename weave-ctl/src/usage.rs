@@ -15,9 +15,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
     ("The cluster", &["hosts", "invite", "revoke"]),
     (
         "Containers",
-        &[
-            "ls", "compose", "network", "attach", "expose", "service", "policy",
-        ],
+        &["ls", "compose", "network", "attach", "service", "policy"],
     ),
     ("Troubleshooting", &["doctor", "ping", "flows", "map", "status"]),
 ];
