@@ -101,21 +101,24 @@ impl SecondaryPorts {
         if is_port(&link.name) == container.is_some() {
             return Ok(());
         }
-        let is_listed = container
-            .zip(link.peer)
-            .is_some_and(|(all, peer)| all.filtered.contains(&peer));
-        let is_adopted = self
-            .found
-            .ports
-            .get(&link.index)
-            .is_some_and(|(info, _)| info.netns_id == Some(nsid));
-        if is_listed && is_adopted {
+        if self.knows(link) {
             self.complete(host, overlays, link.index).await?;
         } else {
             self.list(host, overlays, nsid).await?;
         }
         self.tell(host).await;
         Ok(())
+    }
+
+    /// Returns whether a device is an adopted port whose other end a listing has found.
+    fn knows(&self, link: &Link) -> bool {
+        let Some((nsid, peer)) = link.peer_nsid.zip(link.peer) else {
+            return false;
+        };
+        let container = self.found.containers.get(&nsid);
+        let port = self.found.ports.get(&link.index);
+        container.is_some_and(|all| all.filtered.contains(&peer))
+            && port.is_some_and(|(info, _)| info.netns_id == Some(nsid))
     }
 
     /// Reads an adopted port again, whose container may have got its addresses by now.
@@ -158,15 +161,21 @@ impl SecondaryPorts {
         let (ports, others): (Vec<_>, Vec<_>) = links.iter().partition(|link| is_port(&link.name));
         let mut attached = BTreeSet::from_iter(ports.iter().filter_map(|port| port.peer_nsid));
         self.found.containers.retain(|nsid, _| attached.contains(nsid));
+        let mut result = Ok(());
         if now < self.next_listing {
-            let unfinished = others.iter().filter(|link| link.identity().is_none());
-            let unfinished = BTreeSet::from_iter(unfinished.filter_map(|link| link.peer_nsid));
-            attached.retain(|nsid| unfinished.contains(nsid) || !self.found.containers.contains_key(nsid));
+            let mut changed = BTreeSet::new();
+            for link in others.iter().filter(|link| link.identity().is_none()) {
+                if self.knows(link) {
+                    result = result.and(self.complete(host, overlays, link.index).await);
+                } else {
+                    changed.extend(link.peer_nsid);
+                }
+            }
+            attached.retain(|nsid| changed.contains(nsid) || !self.found.containers.contains_key(nsid));
         } else {
             let interval = crate::ports::polling_interval(attached.len());
             self.next_listing = now + interval.clamp(MIN_LIST_INTERVAL, MAX_LIST_INTERVAL);
         }
-        let mut result = Ok(());
         for nsid in attached {
             result = result.and(self.list(host, overlays, nsid).await);
         }
