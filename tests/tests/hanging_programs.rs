@@ -144,7 +144,7 @@ fn hang(lab: &Lab, dir: &Path) -> Result<()> {
     host.launch(&[])?;
 
     fs::write(dir.join("hang"), "")?;
-    host.sh("nft add table inet provocation")?;
+    host.sh("nft add chain inet weave provocation")?;
     let first: i32 = wait_for("a program hangs", LIMIT, || {
         let ids = fs::read_to_string(dir.join("hanging")).unwrap_or_default();
         Ok(ids.lines().next().and_then(|id| id.parse().ok()))
