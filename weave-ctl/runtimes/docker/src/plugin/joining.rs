@@ -96,8 +96,9 @@ fn unconfined(error: anyhow::Error) -> Refusal {
 /// Applies the rules of an endpoint's container to the other interfaces that it has by now. Docker would ignore an error.
 pub(super) async fn admit_others(endpoints: &Endpoints, endpoint: &str) {
     let port = plugin_pair::port(endpoint);
-    if let Err(error) = endpoints.admit_secondary_ports(&port, Vec::new()).await
-        && endpoints.control().host.policy().may_have_rules()
+    // Without rules, Docker need not wait: the kernel's notifications lead to these interfaces too.
+    if endpoints.control().host.policy().may_have_rules()
+        && let Err(error) = endpoints.admit_secondary_ports(&port, Vec::new()).await
     {
         tracing::warn!(
             %error,
