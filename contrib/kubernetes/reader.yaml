@@ -31,7 +31,7 @@ spec:
         kubernetes.io/os: linux
       containers:
         - name: reader
-          image: localhost/weave:3.0.0-alpha.1
+          image: localhost/weave:3.0.0-beta.1
           imagePullPolicy: IfNotPresent
           command: [weave-ctl, kube, --reader]
           resources:

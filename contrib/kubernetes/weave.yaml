@@ -102,7 +102,7 @@ spec:
       hostPID: true
       initContainers:
         - name: weave-init
-          image: localhost/weave:3.0.0-alpha.1
+          image: localhost/weave:3.0.0-beta.1
           imagePullPolicy: IfNotPresent
           command: [weave-ctl, cni, install, --bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
           securityContext: {privileged: true}
@@ -111,7 +111,7 @@ spec:
             - {name: cni-networks, mountPath: /host/etc/cni/net.d}
       containers:
         - name: weave
-          image: localhost/weave:3.0.0-alpha.1
+          image: localhost/weave:3.0.0-beta.1
           imagePullPolicy: IfNotPresent
           command: [weave-ctl, kube]
           env:

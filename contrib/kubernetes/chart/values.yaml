@@ -1,5 +1,5 @@
 # Image from `cargo xtask dist`. A name that begins with localhost/ must have been imported on each node.
-image: localhost/weave:3.0.0-alpha.1
+image: localhost/weave:3.0.0-beta.1
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
