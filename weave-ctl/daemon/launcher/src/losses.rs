@@ -1,12 +1,14 @@
-//! What `weave reset` destroys, and the question whether to go on. All of it is known without a daemon.
+//! What a host loses by a reset, a removal or a purge, and what is left for the user to do. All of it is known without a daemon.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
+use std::path::Path;
 use std::time::Duration;
 
 use weave_daemon::host_key;
 use weave_daemon::inventory::Inventory;
 use weave_daemon::saved_password::SavedPassword;
+use weave_docker::service::standby::sandbox_loss;
 use weave_linux::Netlink;
 use weave_linux::bridge::is_port;
 use weave_membership::roster::{Credentials, Role};
@@ -17,13 +19,16 @@ use crate::{Env, Failure, Outcome, note, stop};
 
 /// Time limit for the names of containers, as the daemon may hang.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// weave keeps no list of projects, and one that is down has no containers by which to find it.
+const UNDO_COMPOSE: &str = "NOTE: a Compose project can't start without weave after 'weave compose setup'. \
+    Run 'weave compose undo' in its directory. If weave is uninstalled, delete the file that says \
+    \"Written by 'weave compose setup'\", and weave's line in .env if there is one.";
 
 /// Lists what will be lost, if anything, and fails unless the user agrees.
 pub(super) async fn confirm(env: &Env) -> Outcome {
     let directories = saved::directories(&env.paths, None);
     let mut losses = containers(env).await?;
     losses.extend(of_dependent_containers(env).await);
-    losses.extend(sandboxes(env).await);
     if let Ok(Some(credentials)) = host_key::load(&directories) {
         losses.extend(membership(&credentials).map(str::to_owned));
         if credentials
@@ -51,38 +56,85 @@ pub(super) async fn confirm(env: &Env) -> Outcome {
     Ok(())
 }
 
-/// Names what the user has set up on this host, for a reset that does not ask.
+/// Lists what will be lost, for a reset that does not ask.
 pub(super) async fn report(env: &Env) {
-    for item in Inventory::read(&env.paths)
-        .items
-        .into_iter()
-        .chain(sandboxes(env).await)
-    {
+    for item in Inventory::read(&env.paths).items {
         note(&format!("NOTE: {item} is removed."));
+    }
+    for warning in warnings(env).await {
+        note(&warning);
     }
 }
 
-/// Describes what the containers of the proxy and of `weave dns-args` lose. Call it before the DNS port is freed.
-pub(super) async fn of_dependent_containers(env: &Env) -> Vec<String> {
-    let engine = stop::plugin_record(env).docker;
-    weave_daemon::standby::container_losses(&env.paths.run_dir, &engine).await
+/// Returns a warning for each container that depends on weave. Call it before the DNS port is freed.
+pub(super) async fn warnings(env: &Env) -> Vec<String> {
+    let losses = of_dependent_containers(env).await;
+    Vec::from_iter(losses.iter().map(|loss| format!("WARNING: this ends {loss}.")))
 }
 
-async fn sandboxes(env: &Env) -> BTreeSet<String> {
-    let records = container::all_records(&env.client().without_waiting(), TIMEOUT).await;
-    let mut losses = BTreeSet::new();
-    for container in records.into_iter().map(|record| record.container) {
-        if container
-            .labels
-            .is_some_and(|labels| labels.workload.egress.is_some())
-        {
-            losses.insert(format!(
-                "the limit that the label weave.egress puts on the running container {}",
-                container.name
-            ));
+async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
+    let engine = stop::plugin_record(env).docker;
+    let mut losses =
+        BTreeSet::from_iter(weave_daemon::standby::container_losses(&env.paths.run_dir, &engine).await);
+    // Only the daemon knows the sandboxes of other runtimes.
+    for record in container::all_records(&env.client().without_waiting(), TIMEOUT).await {
+        let labels = record.container.labels;
+        if labels.is_some_and(|labels| labels.workload.egress.is_some()) {
+            losses.insert(sandbox_loss(&record.container.name));
         }
     }
     losses
+}
+
+/// What a departing host leaves behind in its cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Remains {
+    /// It is revoked, or a clone of the host that owns its key and addresses.
+    Nothing,
+    /// It hands its addresses over.
+    Key,
+    KeyAndAddresses,
+}
+
+/// Returns the notes on what weave can't undo by itself. Call it while the host still has its data.
+pub(super) fn advice(env: &Env, remains: Remains) -> Vec<String> {
+    if !weave_client::presence::has_data(&env.paths) {
+        return Vec::new();
+    }
+    let credentials = host_key::load(&saved::directories(&env.paths, None))
+        .ok()
+        .flatten();
+    let mut notes = Vec::from_iter(cluster_advice(credentials.as_ref(), remains));
+    if may_have_docker(env) {
+        notes.push(UNDO_COMPOSE.to_owned());
+    }
+    notes
+}
+
+fn may_have_docker(env: &Env) -> bool {
+    let engine = stop::plugin_record(env).docker;
+    match engine.strip_prefix("unix://") {
+        Some(socket) => Path::new(socket).exists(),
+        None => !engine.is_empty(),
+    }
+}
+
+fn cluster_advice(credentials: Option<&Credentials>, remains: Remains) -> Option<String> {
+    let Some(credentials) = credentials else {
+        let text = "NOTE: if this host had peers and won't return, run 'weave rmpeer' for it on one of them to free its addresses.";
+        return (remains == Remains::KeyAndAddresses).then(|| text.to_owned());
+    };
+    let own = credentials.own().filter(|own| own.is_member())?;
+    let mut hosts = credentials.roster.hosts().values();
+    let is_alone = hosts.all(|host| host.name == own.name || !host.is_member());
+    // An ephemeral host is removed by itself, and revoking it would end the token of its whole group.
+    if remains == Remains::Nothing || is_alone || own.lease.is_some() {
+        return None;
+    }
+    let key = credentials.key.public().to_string();
+    Some(format!(
+        "NOTE: this host's key stays a member of the cluster. If the host won't return, run 'weave revoke {key:.16}' on an admin."
+    ))
 }
 
 async fn containers(env: &Env) -> Result<Vec<String>, Failure> {

@@ -21,6 +21,7 @@ use weave_overlay::fastdp::datapath::vxlan_name;
 use weave_types::address::IpNetwork;
 
 use super::launch::saved;
+use super::losses::Remains;
 use super::{Env, Failure, Outcome, Paths, losses, need_root, note, stop};
 
 /// Maximum wait until another host confirms that it has the addresses, and the interval between two checks.
@@ -62,22 +63,17 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     let report = tokio::time::timeout(limit, client.report()).await;
     let report = report.ok().and_then(Result::ok).unwrap_or_default();
     let is_on_hold = report.restore().is_some();
-    let cluster = report.cluster;
     // The addresses of a clone belong to its original.
-    let is_shut_out = cluster.as_ref().is_some_and(|cluster| cluster.shut_out.is_some());
-    // An ephemeral host is removed by itself, and revoking it would end the token of its whole group.
-    if let Some(cluster) = cluster
-        && !is_shut_out
-        && cluster.lease.is_none()
-        && cluster
-            .hosts
-            .iter()
-            .any(|host| host.key != cluster.key && !host.role.is_excluded())
-    {
-        note(&format!(
-            "NOTE: this host's key stays a member until an admin runs 'weave revoke {:.16}'.",
-            cluster.key
-        ));
+    let is_shut_out = report.cluster.is_some_and(|cluster| cluster.shut_out.is_some());
+    let remains = if is_shut_out {
+        Remains::Nothing
+    } else if running {
+        Remains::Key
+    } else {
+        Remains::KeyAndAddresses
+    };
+    for line in losses::advice(env, remains) {
+        note(&line);
     }
     if is_on_hold && !is_shut_out {
         note(

@@ -1,5 +1,6 @@
 //! Ends the daemon. The bridge, the addresses and the fast path stay (cli.md 4.15).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,9 +21,10 @@ use weave_docker::{DEFAULT_HOST, DockerError};
 use weave_doctor::{HostFacts, joining};
 use weave_linux::process::exiting::is_exiting;
 use weave_linux::process::lock::Lock;
+use weave_operations::container::all_records;
 
 use super::for_weave_net::{self, Destination};
-
+use super::losses::Remains;
 use super::restart::{self, supervisor};
 use super::{Env, Failure, Outcome, Paths, losses, need_root, note, out};
 
@@ -67,9 +69,10 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
         _ => None,
     };
     if purpose == Purpose::Uninstall {
-        for loss in losses::of_dependent_containers(env).await {
+        let warnings = losses::warnings(env).await;
+        for line in [warnings, losses::advice(env, Remains::KeyAndAddresses)].concat() {
             // Packages discard standard error.
-            out(&format!("WARNING: removing weave ends {loss}.\n"));
+            out(&format!("{line}\n"));
         }
     }
     let mut network_lock = None;
@@ -89,6 +92,7 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
         network_lock = remove_all_networks(env).await;
     } else if purpose != Purpose::Relaunch && is_running {
         network_lock = remove_network(env, KeepFor::AnyContainer).await;
+        warn_of_named_networks(env).await;
         warn_of_proxy(env).await;
     }
     let ended = match purpose {
@@ -298,10 +302,31 @@ fn warn_of_attached(attached: &[Attached]) {
         "WARNING: the following containers are still attached to network \"{NAME}\":"
     ));
     for Attached { id, name } in attached {
-        note(&wording(format!("  {id:.12}"), format!("  {name}")));
+        note(&wording(format!("  {id:.12} {name}"), format!("  {name}")));
     }
     note("Docker operations involving those containers may pause or fail");
     note("while Weave is not running");
+}
+
+async fn warn_of_named_networks(env: &Env) {
+    let mut members = BTreeMap::<String, BTreeSet<String>>::new();
+    for record in all_records(&env.client().without_waiting(), REPORT_TIMEOUT).await {
+        if record.port.is_empty() {
+            continue;
+        }
+        for network in record.network_names.values() {
+            members
+                .entry(network.to_string())
+                .or_default()
+                .insert(record.container.name.clone());
+        }
+    }
+    for (network, names) in members {
+        let names = Vec::from_iter(names).join("\n  ");
+        note(&format!(
+            "WARNING: the following containers are still attached to network \"{network}\":\n  {names}"
+        ));
+    }
 }
 
 /// Stops the daemon and prevents its restart, also at boot. Returns whether one was running.

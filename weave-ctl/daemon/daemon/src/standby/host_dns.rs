@@ -16,6 +16,8 @@ use weave_types::file;
 const FILE_NAME: &str = "weave-dns.json";
 /// Timeout for Docker's answers. A daemon that stops waits for them.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time limit for a look at all containers, for which only a command waits.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct DnsHandover {
@@ -49,8 +51,8 @@ pub fn release_dns_port(run_dir: &Path) {
     let _ = std::fs::remove_file(run_dir.join(FILE_NAME));
 }
 
-/// Describes what the containers of the proxy and of `weave dns-args` lose without weave. Without a record, only those of
-/// the proxy are found, at the engine `default_engine`.
+/// Describes what Docker's containers lose without weave. Without a record, the engine is `default_engine`, and the containers
+/// of `weave dns-args` aren't found.
 pub async fn container_losses(run_dir: &Path, default_engine: &str) -> Vec<String> {
     let record = DnsHandover::read(run_dir);
     let record = record.as_ref();
@@ -61,7 +63,7 @@ pub async fn container_losses(run_dir: &Path, default_engine: &str) -> Vec<Strin
     let search = docker::container_losses(engine, |ip| {
         record.is_some_and(|record| record.settings.is_reached_at(ip))
     });
-    let found = tokio::time::timeout(DOCKER_TIMEOUT, search).await;
+    let found = tokio::time::timeout(LISTING_TIMEOUT, search).await;
     let unknown = "DNS in any containers of the proxy or of 'weave dns-args' (Docker is too slow to list them): recreate them";
     found.unwrap_or_else(|_| vec![unknown.to_owned()])
 }

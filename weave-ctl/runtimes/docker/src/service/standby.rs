@@ -16,7 +16,7 @@ use crate::options::{MESH_SOCKET, SOCKET};
 use crate::plugin::backlog::{Backlog, REFUSED, REMOVALS};
 pub use crate::plugin::container_dns::end_redirect;
 use crate::plugin::driver::{Driver, Plugin};
-use crate::plugin::options::{FILE_NAME, Networks};
+use crate::plugin::options::{FILE_NAME, Networks, SETUP_LABEL};
 use crate::plugin::server;
 use crate::plugin::standby::StandbyBackend;
 
@@ -53,7 +53,7 @@ pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -
     false
 }
 
-/// Describes what each container of the proxy or of `weave dns-args` loses without weave, whether it runs or not.
+/// Describes what the containers of the proxy, of `weave dns-args`, of Compose projects and of sandboxes lose without weave.
 /// `is_ours` accepts the addresses of weave's DNS server. An engine that can't be reached has no containers.
 pub async fn container_losses(host: &str, is_ours: impl Fn(Ipv4Addr) -> bool) -> Vec<String> {
     let mut losses = Vec::new();
@@ -63,9 +63,25 @@ pub async fn container_losses(host: &str, is_ours: impl Fn(Ipv4Addr) -> bool) ->
     for id in lookup::list(host, Selection::All).await.unwrap_or_default() {
         if let Ok(container) = lookup::inspect_alone(host, &id).await {
             losses.extend(describe_loss(&container, &is_ours));
+            losses.extend(project_loss(&container));
+            if container.running && container.labels.contains_key(weave_policy::sandbox::LABEL) {
+                losses.push(sandbox_loss(&container.name));
+            }
         }
     }
     losses
+}
+
+/// Describes what a running sandbox loses without weave.
+#[must_use]
+pub fn sandbox_loss(name: &str) -> String {
+    format!("the limit that the label weave.egress puts on the running container {name}")
+}
+
+fn project_loss(container: &DockerContainer) -> Option<String> {
+    container.labels.get(SETUP_LABEL)?;
+    let directory = container.labels.get("com.docker.compose.project.working_dir")?;
+    Some(format!("the networks of the Compose project in {directory:?}"))
 }
 
 fn describe_loss(container: &DockerContainer, is_ours: impl Fn(Ipv4Addr) -> bool) -> Option<String> {
@@ -174,5 +190,17 @@ mod tests {
         container.has_wait_mount = true;
         let loss = describe_loss(&container, is_ours).unwrap();
         assert!(loss.contains("web") && loss.contains("proxy"), "{loss}");
+    }
+
+    #[test]
+    fn only_projects_that_were_set_up_for_weave_are_named() {
+        let mut container = DockerContainer::default();
+        let directory = "com.docker.compose.project.working_dir";
+        container
+            .labels
+            .insert(directory.to_owned(), "/srv/shop".to_owned());
+        assert_eq!(project_loss(&container), None);
+        container.labels.insert(SETUP_LABEL.to_owned(), String::new());
+        assert!(project_loss(&container).unwrap().contains("/srv/shop"));
     }
 }
