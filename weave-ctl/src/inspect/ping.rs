@@ -14,7 +14,7 @@ use self::fault::Cause;
 use self::trace::{Attempt, ECHO, LaterView, Trace, UDP};
 use super::{names, query_cluster, wrapped};
 use crate::terminal::{Format, Terminal};
-use crate::{Env, Failure, Outcome, kubectl, out};
+use crate::{Env, Failure, Outcome, kubectl, note, out};
 
 /// Exit status if the connection does not work.
 const FAILS: u8 = 2;
@@ -107,6 +107,9 @@ pub(crate) async fn ping(args: PingArgs, env: &Env) -> Outcome {
     let from = names::canonical(&args.from.or(this_host).unwrap_or_default(), &view, env).await;
     let (to, port) = args.to;
     let to = names::canonical(&to, &view, env).await;
+    if port == ECHO && !args.format.json && view.host_called(&to).is_none() {
+        note("NOTE: without a port, this tests ICMP echo. To test a service, add :PORT to the destination.");
+    }
     let later = LaterView::default();
     let pairs = Trace::new(&client, &view, &later).pairs(&from, &to, port).await;
     if let Ok(pairs) = &pairs {

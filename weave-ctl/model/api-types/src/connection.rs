@@ -91,7 +91,7 @@ impl Connection {
     }
 }
 
-/// How frames on the fast path leave this host.
+/// Way out of this host for frames on the fast path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
     /// They skip the network stack.

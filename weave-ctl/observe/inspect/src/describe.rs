@@ -282,6 +282,12 @@ fn link(connection: &Connection) -> Option<(String, Link)> {
 /// Returns all other hosts that this one knows of, each with the reason that it has unless it answers.
 pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
     let owners = report.ipam.iter().flat_map(|ipam| &ipam.entries);
+    // A revoked host stays in the ring until an admin has taken its addresses over. A new key may have its name.
+    let roster = || report.cluster.iter().flat_map(|cluster| &cluster.hosts);
+    let mut excluded = BTreeSet::from_iter(roster().map(|host| &host.name));
+    for member in roster().filter(|host| !host.role.is_excluded()) {
+        excluded.remove(&member.name);
+    }
     let why = if own.links.is_empty() {
         Silence::NoConnection
     } else {
@@ -298,7 +304,7 @@ pub(crate) fn others(report: &Report, own: &Host) -> Vec<Silent> {
         (&peer.name, (&peer.nick_name, why))
     });
     let mut all = BTreeMap::from_iter(owners.chain(present));
-    all.remove(&own.peer);
+    all.retain(|peer, _| **peer != own.peer && !excluded.contains(peer));
     let silent = all.into_iter().map(|(peer, (name, why))| Silent {
         name: if name.is_empty() { peer } else { name }.clone(),
         peer: peer.clone(),

@@ -99,7 +99,18 @@ impl ClusterView {
         let given = self.containers().filter(|one| is_given(one));
         let services = BTreeSet::from_iter(given.map(|one| one.end.folded()));
         let name = self.without_domain(text);
-        let is_replica = |one: &Container| one.is_called(name) && services.contains(&one.end.folded());
+        // Containers that only share the label `app` with the one of that name are not its replicas.
+        let is_own_name = self
+            .containers()
+            .any(|one| is_given(one) && one.has_own_name(name));
+        let is_meant = |one: &Container| {
+            if is_own_name {
+                one.has_own_name(name) || one.has_dns_name(name)
+            } else {
+                one.is_called(name)
+            }
+        };
+        let is_replica = |one: &Container| is_meant(one) && services.contains(&one.end.folded());
         let all = self.containers().filter(|one| is_given(one) || is_replica(one));
         all.cloned().collect()
     }
@@ -251,5 +262,27 @@ mod tests {
         assert!(matches!(resolve("db", None), Err(Unresolved::Ambiguous(_))));
         assert_eq!(resolve("22", None), Err(Unresolved::Unknown));
         assert_eq!(view.select("shop").len(), 2);
+    }
+
+    #[test]
+    fn a_shared_label_makes_no_replica_of_a_container_with_that_name() {
+        let container = |name: &str, number: u8| Container {
+            end: End {
+                service: "web".to_owned(),
+                ..End::named(Kind::Container, &name)
+            },
+            addresses: vec![[10, 32, 0, number].into()],
+            ..Container::default()
+        };
+        for (first, expected) in [("web", 1), ("web-1", 2)] {
+            let view = ClusterView {
+                elsewhere: vec![container(first, 1), container("web-2", 2)],
+                ..ClusterView::default()
+            };
+            assert_eq!(
+                view.containers_behind("web", &[[10, 32, 0, 1].into()]).len(),
+                expected
+            );
+        }
     }
 }

@@ -10,6 +10,8 @@ use tokio::process::Command;
 
 /// Maximum output of a command, in bytes.
 const MAX_OUTPUT: usize = 4 << 20;
+/// Maximum length of the reason for a failure, in characters.
+const MAX_REASON: usize = 200;
 
 /// Outcome of a command.
 #[derive(Debug, PartialEq, Eq)]
@@ -21,6 +23,20 @@ pub(super) enum Ending {
     TimedOut,
     TooLong,
     Error(String),
+}
+
+impl Ending {
+    /// Explains this ending to a person. A command that fails usually says why in the last line of its `output`.
+    pub(super) fn reason(&self, output: &str) -> String {
+        match (self, output.trim().lines().next_back()) {
+            (Self::Failed(_), Some(line)) => line
+                .chars()
+                .filter(|c| !c.is_control())
+                .take(MAX_REASON)
+                .collect(),
+            _ => self.to_string(),
+        }
+    }
 }
 
 impl fmt::Display for Ending {
@@ -86,5 +102,12 @@ mod tests {
         let (output, ending) = capture(command, Duration::from_secs(120)).await;
         assert_eq!(ending, Ending::TooLong);
         assert!(output.len() <= MAX_OUTPUT && output.ends_with("line\n"));
+    }
+
+    #[test]
+    fn a_failure_is_explained_in_the_words_of_the_command() {
+        assert_eq!(Ending::Failed(1).reason("Client: 28\nno daemon\n\n"), "no daemon");
+        assert!(Ending::Failed(7).reason("").contains("status 7"));
+        assert_eq!(Ending::TimedOut.reason("half"), "timed out");
     }
 }

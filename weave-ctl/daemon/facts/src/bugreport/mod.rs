@@ -96,11 +96,12 @@ pub async fn collect(limit: Duration, env: &Env) -> Result<BugReport, Failure> {
         // Findings are what `doctor` is asked for.
         let has_findings = *line == "weave doctor" && matches!(ending, Ending::Failed(1 | 2));
         let ending = if has_findings { Ending::Complete } else { ending };
+        let output = redactor.redact(&output);
         if ending != Ending::Complete {
-            gaps.push(format!("{name}: {ending}"));
+            gaps.push(format!("{name}: {}", ending.reason(&output)));
         }
         index.push(format!("{name}: {ending}\n    {line}\n"));
-        files.push((*name, redactor.redact(&output)));
+        files.push((*name, output));
     }
     files.push(("index.txt", index.concat()));
     let archive = pack(&files).map_err(|error| failure!("cannot create the archive: {error}"))?;

@@ -13,8 +13,9 @@ use weave_client::client::Client;
 use weave_client::output::wording;
 use weave_client::peers::warn_unresolved;
 use weave_client::presence;
+use weave_compat::data::History;
 use weave_daemon::options::LaunchOptions;
-use weave_daemon::{absent_addresses, absent_resolv_conf, host_key, store};
+use weave_daemon::{absent_addresses, absent_resolv_conf, data_loss, host_key, store};
 use weave_linux::Netlink;
 use weave_linux::firewall::blocking_chains;
 use weave_linux::process::lock::{Lock, LockError};
@@ -238,6 +239,7 @@ fn run_in_background(
             check_no_daemon(&options, &client).await?;
         }
         check_bridge(&options).await?;
+        warn_of_lost_data(&options).await?;
         range::check(&options, standing, entry).await
     })?;
     let absent = absent_addresses(&options)
@@ -390,6 +392,25 @@ fn run_in_foreground(
         configured.record_failure(env);
     }
     result.map_err(|e| failure!("FATA: {e:#}"))
+}
+
+/// Warns before the start, because the daemon's report forgets the loss as soon as a peer has sent the address ring.
+async fn warn_of_lost_data(options: &LaunchOptions) -> Outcome {
+    let store = options.paths.data_dir.join(store::FILE_NAME);
+    if store.metadata().is_ok_and(|file| file.len() > 0)
+        || weave_compat::data::has_data(&options.paths.data_dir)
+    {
+        return Ok(());
+    }
+    let history = data_loss::history(&options.paths, &Netlink::current().await?).await?;
+    if matches!(history, History::HasRun) {
+        note(&format!(
+            "WARNING: this host has run weave before, but {} is missing or empty. It recovers what the other hosts know. \
+             Run 'weave doctor' to see whether it needs help.",
+            store.display()
+        ));
+    }
+    Ok(())
 }
 
 /// Refuses a different bridge name while the bridge of the last launch still exists.
