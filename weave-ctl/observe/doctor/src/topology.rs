@@ -172,7 +172,8 @@ fn unconnected(view: &View<'_>, found: &mut Vec<Finding>) {
                 .temporary(),
         );
     }
-    if !router.translated_addresses.is_empty() {
+    // NAT is worth a note only if it may explain a detour.
+    if !router.translated_addresses.is_empty() && (!sealed.is_empty() || !relayed.is_empty()) {
         let seen = list(&Vec::from_iter(
             router.translated_addresses.iter().map(ToString::to_string),
         ));

@@ -371,7 +371,10 @@ impl Peer {
         cx.host.is_stale |= before != self.adjacency;
         if before.overlay != self.adjacency.overlay {
             self.overlay_since = cx.now();
-            self.log_overlay_change(cx.now(), cx.host, before.overlay);
+            // A peer that leaves the topology loses its fast path a moment before its session.
+            if cx.mesh.peer(self.name).is_some() {
+                self.log_overlay_change(cx.now(), cx.host, before.overlay);
+            }
         }
 
         let reflexive = self.compute_reflexive(cx.host);

@@ -341,7 +341,10 @@ impl Incoming {
             None => counters.drop_no_route.count(),
             Some(next) if next.remote == connection.remote => counters.drop_returning.count(),
             Some(next) => {
-                counters.relayed.count();
+                // Hosts probe relays that they never use.
+                if fragment.content == Content::Frames {
+                    counters.relayed.count();
+                }
                 self.sender.relay_fragment(next, peers, fragment, data);
             }
         }
