@@ -6,11 +6,20 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::shell::{cargo, compile, root, run as run_command, stdout_of, target};
+use crate::shell::{cargo, compile, output_of, root, run as run_command, stdout_of, target};
 use crate::test::Results;
+use crate::toolchain::PINNED_RUSTC;
 use crate::{audit, book, build, setup};
 
-const DENY_WARNINGS: &str = "-Dwarnings";
+/// Returns the flag for warnings. They are errors only with the pinned compiler, because each later one has new lints.
+fn warnings() -> &'static str {
+    let version = output_of("rustc", &["--version"]);
+    if version.is_none_or(|text| text.split(' ').nth(1) == Some(PINNED_RUSTC)) {
+        return "-Dwarnings";
+    }
+    println!("  warnings fail this check only with Rust {PINNED_RUSTC}");
+    "-Wwarnings"
+}
 
 /// Runs all checks, also after one has failed.
 pub fn run() -> Results {
@@ -71,7 +80,7 @@ fn lower_priority(command: &mut Command) {
 fn clippy() -> Command {
     let mut command = cargo();
     command.args(["clippy", "--workspace", "--all-targets", "--locked"]);
-    command.args(["--", DENY_WARNINGS]);
+    command.args(["--", warnings()]);
     command
 }
 
@@ -84,7 +93,7 @@ fn clippy_ebpf() -> Command {
         .arg("--manifest-path")
         .arg(root().join("weave-ebpf/Cargo.toml"));
     command.arg("--target-dir").arg(target().join("ebpf"));
-    command.args(["--", DENY_WARNINGS]);
+    command.args(["--", warnings()]);
     command
 }
 
@@ -92,12 +101,12 @@ fn documentation() -> Command {
     let mut command = cargo();
     command.args(["doc", "--quiet", "--workspace", "--no-deps"]);
     command.args(["--locked", "--keep-going"]);
-    command.env("RUSTDOCFLAGS", DENY_WARNINGS);
+    command.env("RUSTDOCFLAGS", warnings());
     // With the variables that `cargo clippy` sets, Cargo uses its results instead of checking each crate again.
     let driver = Path::new(command.get_program()).with_file_name("clippy-driver");
     if driver.is_file() {
         command.env("RUSTC_WORKSPACE_WRAPPER", driver);
-        command.env("CLIPPY_ARGS", format!("{DENY_WARNINGS}__CLIPPY_HACKERY__"));
+        command.env("CLIPPY_ARGS", format!("{}__CLIPPY_HACKERY__", warnings()));
     }
     command
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::setup_kubernetes::from_conda_forge;
 use crate::shell::{as_root, cargo, find, heading, is_root, output_of, remove_cargo_env, target};
 use crate::test::Tier;
-use crate::toolchain::{self, BPF_LINKER_VERSION, Compiler, HOW_TO_GET_A_COMPILER, PINNED_RUSTC};
+use crate::toolchain::{self, BPF_LINKER_VERSION, Compiler, INSTALL_PINNED, PINNED_RUSTC};
 
 /// Amount of output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -294,35 +294,31 @@ pub fn compiler() -> Result<Compiler> {
     if std::env::var_os("EBPF_RUSTC").is_some() {
         return Compiler::find();
     }
-    if rustup(&["component", "add", "rust-src"])
-        && let Ok(compiler) = Compiler::find()
-    {
-        return Ok(compiler);
+    // The default toolchain needs the smaller download, but may be too new for bpf-linker.
+    for arguments in [&["component", "add", "rust-src"][..], &INSTALL_PINNED] {
+        if rustup(arguments)
+            && let Ok(compiler) = Compiler::find()
+        {
+            return Ok(compiler);
+        }
     }
     if output_of("apt-cache", &["show", "rust-web-src"]).is_some_and(|text| !text.is_empty()) {
         install_packages(&["rustc-web", "rust-web-src"])?;
     }
-    Compiler::find().context(HOW_TO_GET_A_COMPILER)
+    Compiler::find()
 }
 
 /// Finds or installs the compiler for the BPF programs of a release.
 pub fn pinned_compiler() -> Result<Compiler> {
-    let install = [
-        "toolchain",
-        "install",
-        PINNED_RUSTC,
-        "--profile=minimal",
-        "--component=rust-src",
-    ];
     if !compiler().is_ok_and(|found| found.is_pinned()) {
-        rustup(&install);
+        rustup(&INSTALL_PINNED);
     }
     let found = Compiler::find()?;
     ensure!(
         found.is_pinned(),
         "the BPF programs of a release are built by rustc {PINNED_RUSTC}, but only {} was found. Run `rustup {}`, or set EBPF_RUSTC",
         found.version,
-        install.join(" ")
+        INSTALL_PINNED.join(" ")
     );
     Ok(found)
 }

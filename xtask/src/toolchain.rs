@@ -4,6 +4,7 @@
 //! the same version, or `core` does not compile.
 
 use std::env;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -17,12 +18,25 @@ pub const PINNED_RUSTC: &str = "1.95.0";
 /// Version of bpf-linker that `setup` installs.
 pub const BPF_LINKER_VERSION: &str = "0.13.0";
 
-/// Advice for a machine without a suitable compiler.
-pub const HOW_TO_GET_A_COMPILER: &str = "\
-no Rust compiler with the source of its library was found. One of these provides it:
-    rustup component add rust-src
-    apt-get install --no-install-recommends rustc-web rust-web-src      (Debian 12)
-or set EBPF_RUSTC to a compiler that has lib/rustlib/src/rust in its sysroot.";
+/// Versions of LLVM with which that bpf-linker can be built.
+const LINKER_LLVM: RangeInclusive<u32> = 21..=23;
+/// Arguments with which rustup installs the pinned compiler. The default toolchain stays as it is.
+pub const INSTALL_PINNED: [&str; 5] = [
+    "toolchain",
+    "install",
+    PINNED_RUSTC,
+    "--profile=minimal",
+    "--component=rust-src",
+];
+
+fn missing_compiler() -> String {
+    format!(
+        "the BPF programs need a Rust compiler with its library's source, and with LLVM {} to {}. Run: rustup {}",
+        LINKER_LLVM.start(),
+        LINKER_LLVM.end(),
+        INSTALL_PINNED.join(" ")
+    )
+}
 
 /// Compiler that can build for BPF.
 #[derive(Debug, Clone)]
@@ -46,8 +60,9 @@ impl Compiler {
             let wanted = Path::new(&wanted);
             return Self::inspect(wanted).with_context(|| {
                 format!(
-                    "EBPF_RUSTC={} cannot build for BPF:\n{HOW_TO_GET_A_COMPILER}",
-                    wanted.display()
+                    "EBPF_RUSTC={} is unusable: {}",
+                    wanted.display(),
+                    missing_compiler()
                 )
             });
         }
@@ -58,8 +73,9 @@ impl Compiler {
             .map(PathBuf::from);
         let usable = candidates.filter_map(|rustc| Self::inspect(&rustc));
         usable
+            .filter(|compiler| LINKER_LLVM.contains(&compiler.llvm))
             .min_by_key(|compiler| !compiler.is_pinned())
-            .context(HOW_TO_GET_A_COMPILER)
+            .with_context(missing_compiler)
     }
 
     /// Returns whether this compiler has the version [`PINNED_RUSTC`].
