@@ -6,7 +6,7 @@ mod guides;
 pub(crate) mod page;
 pub(crate) mod reader;
 mod reverse_proxy;
-mod scene;
+pub(crate) mod scene;
 
 use std::fs;
 use std::path::{Path, PathBuf};

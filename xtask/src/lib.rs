@@ -13,6 +13,7 @@ mod docker;
 pub mod ebpf;
 pub mod fuzz;
 pub mod lint;
+mod previous;
 mod provisioning;
 pub mod qualify;
 mod schemathesis;

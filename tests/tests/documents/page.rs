@@ -100,8 +100,20 @@ impl Page {
         })
     }
 
+    /// Splits the page into its sections, each with its heading.
+    pub(crate) fn into_sections(self) -> Vec<(String, Self)> {
+        let mut sections = Vec::<(String, Self)>::new();
+        for step in self.steps {
+            match sections.last_mut() {
+                Some((heading, section)) if *heading == step.section => section.steps.push(step),
+                _ => sections.push((step.section.clone(), Self { steps: vec![step] })),
+            }
+        }
+        sections
+    }
+
     /// Removes a section from the page, and returns it.
-    pub(super) fn take(&mut self, heading: &str) -> Result<Self> {
+    pub(crate) fn take(&mut self, heading: &str) -> Result<Self> {
         let steps = Vec::from_iter(self.steps.extract_if(.., |step| step.section == heading));
         ensure!(!steps.is_empty(), "no steps under {heading:?}");
         Ok(Self { steps })

@@ -17,30 +17,67 @@ use weave_tests::systemd::Systemd;
 use super::reader::Machines;
 
 /// Name and place of a host.
-pub(super) type Server = (&'static str, Place);
+pub(crate) type Server = (&'static str, Place);
 
-pub(super) const TWO_HOSTS: [Server; 2] = [("host1", Place::Public), ("host2", Place::Public)];
-pub(super) const THREE_HOSTS: [Server; 3] = [TWO_HOSTS[0], TWO_HOSTS[1], ("host3", Place::Public)];
+pub(crate) const TWO_HOSTS: [Server; 2] = [("host1", Place::Public), ("host2", Place::Public)];
+pub(crate) const THREE_HOSTS: [Server; 3] = [TWO_HOSTS[0], TWO_HOSTS[1], ("host3", Place::Public)];
 /// Address of the internet's name server and web server.
-const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 51, 1, 1);
+pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 51, 1, 1);
 const SCRIPTS: &str = "tests/tests/documents/scenes";
 
-/// Running hosts. What they write to their file systems ends with them.
-pub(super) struct Scene<'a> {
-    hosts: Vec<(&'static str, Systemd<'a>)>,
-    _name_server: NameServer,
+/// Internet around the hosts of a lab, with example.com and example.org.
+pub(crate) struct Surroundings {
+    pub(crate) name_server: NameServer,
+    /// Network namespace that has the address [`OUTSIDE`].
+    pub(crate) core: String,
+    /// Content of `/etc/hosts`, with the public address of each host.
+    pub(crate) hosts_file: String,
     _web_server: Background,
 }
 
-impl<'a> Scene<'a> {
-    /// Boots the hosts of a lab, and puts the package into root's home on each.
-    pub(super) fn boot(lab: &'a Lab, servers: &[Server]) -> Result<Self> {
+impl Surroundings {
+    pub(crate) fn create(lab: &Lab, servers: &[Server]) -> Result<Self> {
         let internet = lab.internet(&Vec::from_iter(servers.iter().map(|(_, place)| *place)))?;
         let mut names = vec!["127.0.0.1 localhost".to_owned()];
         for (host, (name, _)) in lab.hosts().iter().zip(servers) {
             names.push(format!("{} {name} {name}.example.com", internet.address(host)));
         }
-        let names = names.join("\n");
+        let records = |name: &str| match name {
+            "example.com" | "example.org" => vec![OUTSIDE],
+            _ => Vec::new(),
+        };
+        let mut httpd = Command::new("busybox");
+        httpd.args(["httpd", "-f", "-h"]).arg(repository().join(SCRIPTS));
+        netns::enter(&mut httpd, &internet.core())?;
+        Ok(Self {
+            name_server: NameServer::start(&internet.core(), OUTSIDE.into(), records)?,
+            core: internet.core(),
+            hosts_file: names.join("\n"),
+            _web_server: Background::start(&mut httpd)?,
+        })
+    }
+}
+
+/// Returns a script that runs `scenes/NAME.sh` in root's home, with the functions of `scenes/images.sh`.
+pub(crate) fn script(name: &str) -> Result<String> {
+    let mut script = String::from("cd /root\n");
+    for name in ["images", name] {
+        script += &fs::read_to_string(repository().join(SCRIPTS).join(format!("{name}.sh")))?;
+    }
+    Ok(script)
+}
+
+/// Running hosts. What they write to their file systems ends with them.
+pub(crate) struct Scene<'a> {
+    hosts: Vec<(&'static str, Systemd<'a>)>,
+    pub(crate) surroundings: Surroundings,
+}
+
+impl<'a> Scene<'a> {
+    /// Boots the hosts of a lab, and puts the package into root's home on each.
+    pub(crate) fn boot(lab: &'a Lab, servers: &[Server]) -> Result<Self> {
+        let surroundings = Surroundings::create(lab, servers)?;
+        let names = &surroundings.hosts_file;
         let hosts = in_parallel(lab.hosts().iter().zip(servers), |(host, (name, _))| {
             let system = Systemd::boot_without_weave(host)?;
             system.sh(&format!(
@@ -49,31 +86,20 @@ impl<'a> Scene<'a> {
             ))?;
             Ok((*name, system))
         })?;
-        let records = |name: &str| match name {
-            "example.com" | "example.org" => vec![OUTSIDE],
-            _ => Vec::new(),
-        };
-        let mut httpd = Command::new("busybox");
-        httpd.args(["httpd", "-f", "-h"]).arg(repository().join(SCRIPTS));
-        netns::enter(&mut httpd, &internet.core())?;
-        let scene = Self {
-            hosts,
-            _name_server: NameServer::start(&internet.core(), OUTSIDE.into(), records)?,
-            _web_server: Background::start(&mut httpd)?,
-        };
+        let scene = Self { hosts, surroundings };
         let release = Release::make(lab.host(1)?, "deb", 1)?;
         scene.copy(release.file(".deb")?, "/root")?;
         Ok(scene)
     }
 
-    pub(super) fn host(&self, name: &str) -> Result<&Systemd<'a>> {
+    pub(crate) fn host(&self, name: &str) -> Result<&Systemd<'a>> {
         let found = self.hosts.iter().find(|(own, _)| *own == name);
         let (_, host) = found.with_context(|| format!("the test has no host {name}"))?;
         Ok(host)
     }
 
     /// Copies a file into a directory of each host. A relative path begins at the repository.
-    pub(super) fn copy(&self, file: impl AsRef<Path>, directory: &str) -> Result<()> {
+    pub(crate) fn copy(&self, file: impl AsRef<Path>, directory: &str) -> Result<()> {
         let file = repository().join(file);
         let name = file.file_name().context("no file name")?;
         for (_, host) in &self.hosts {
@@ -84,18 +110,18 @@ impl<'a> Scene<'a> {
         Ok(())
     }
 
-    pub(super) fn install_compose(&self) -> Result<()> {
+    pub(crate) fn install_compose(&self) -> Result<()> {
         self.copy(compose_program()?, "/usr/local/lib/docker/cli-plugins")
     }
 
     /// Gives the first host the image `traefik`.
-    pub(super) fn import_traefik(&self) -> Result<()> {
+    pub(crate) fn import_traefik(&self) -> Result<()> {
         self.copy(target_dir().join("tools/traefik/bin/traefik"), "/usr/local/bin")?;
         self.prepare("traefik")
     }
 
     /// Gives the hosts Ansible, cloud-init, and SSH access to each other.
-    pub(super) fn install_provisioning_tools(&self) -> Result<()> {
+    pub(crate) fn install_provisioning_tools(&self) -> Result<()> {
         let directory = tempfile::tempdir()?;
         let key = directory.path().join("id_ed25519");
         let mut keygen = Command::new("ssh-keygen");
@@ -106,17 +132,14 @@ impl<'a> Scene<'a> {
         self.prepare("provisioning")
     }
 
-    /// Runs the script `scenes/NAME.sh` in root's home on each host, with the functions of `scenes/images.sh`.
-    pub(super) fn prepare(&self, name: &str) -> Result<()> {
-        let mut script = String::from("cd /root\n");
-        for name in ["images", name] {
-            script += &fs::read_to_string(repository().join(SCRIPTS).join(format!("{name}.sh")))?;
-        }
+    /// Runs a [`script`] on each host.
+    pub(crate) fn prepare(&self, name: &str) -> Result<()> {
+        let script = script(name)?;
         in_parallel(&self.hosts, |(_, host)| host.sh(&script)).map(drop)
     }
 
     /// Does what the tutorial does: installs weave, runs `init` on the first host, and `join` on the others.
-    pub(super) fn create_cluster(&self) -> Result<()> {
+    pub(crate) fn create_cluster(&self) -> Result<()> {
         in_parallel(&self.hosts, |(_, host)| host.sh("dpkg -i /root/weave_*.deb"))?;
         let ((_, admin), members) = self.hosts.split_first().context("no host")?;
         admin.sh("weave init")?;

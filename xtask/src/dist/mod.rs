@@ -228,6 +228,17 @@ fn chart(place: &Place, work: &Path, out: &Path) -> Result<()> {
     copy("weave.yaml", out.join("weave-kubernetes.yaml"))
 }
 
+/// Builds the .deb of a release for this machine into a new directory.
+pub fn package(revision: u32, out: &Path) -> Result<()> {
+    run(&Arguments {
+        kinds: vec![Kind::Deb],
+        arch: vec![Arch::HOST],
+        revision: Some(revision),
+        out: Some(out.to_owned()),
+        ..Arguments::default()
+    })
+}
+
 /// Builds a release for this machine, and installs it below `prefix` by `install.sh`.
 pub fn install(prefix: &Path) -> Result<()> {
     let out = target().join("install");

@@ -13,6 +13,9 @@ use super::stages::{STAGES, Stage};
 use crate::setup;
 use crate::shell::{root, stdout_of, target};
 
+/// Files that get the results of a run and the date of the release, and so must not void those results.
+const WRITTEN_AFTERWARDS: [&str; 2] = ["docs/stability.md", "CHANGELOG.md"];
+
 /// Result of a stage that has run to its end.
 #[derive(Serialize, Deserialize)]
 pub struct Outcome {
@@ -104,6 +107,7 @@ fn digest_of_sources() -> Result<u64> {
     git.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     let listing = stdout_of(git.current_dir(root())).context("run this in a clone of the repository")?;
     let mut paths = Vec::from_iter(listing.split_terminator('\0'));
+    paths.retain(|path| !WRITTEN_AFTERWARDS.contains(path));
     // Git lists new files apart, so a commit would change the order.
     paths.sort_unstable();
     let mut digest = DefaultHasher::new();

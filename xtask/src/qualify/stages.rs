@@ -55,6 +55,9 @@ pub const STAGES: &[Stage] = &[
     Stage::new("datapaths-on-6.12", Tier::Second, &["test --kernel 6.12 core-datapaths --allow-flaky"]),
 
     Stage::new("third-tier", Tier::Third, &["test --tier third --allow-flaky"]),
+    Stage::new("upgrade", Tier::Third, &["test rolling_upgrade"]),
+    Stage::new("debian-12", Tier::Third, &["test servers::debian_12"]),
+    Stage::new("debian-13", Tier::Third, &["test servers::debian_13"]),
     Stage::new("docker-20", Tier::Third, BOTH_TIERS).with(&[DOCKER_20]),
     Stage::new("docker-26", Tier::Third, BOTH_TIERS).with(&[DOCKER_26]),
     Stage::new("linux-5.10", Tier::Third, &["test --kernel 5.10 bpf_programs", "test --kernel 5.10 datapaths --allow-flaky"]),

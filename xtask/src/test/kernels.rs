@@ -103,8 +103,8 @@ impl Run {
         }
         let is_group = name.and_then(Group::named).is_some();
         let tests = results.runnable(tests, |requirement| match requirement {
-            // Kubernetes is too slow in an emulated machine.
-            Requirement::Kubernetes => false,
+            // These are too slow in an emulated machine.
+            Requirement::Kubernetes | Requirement::WholeMachines | Requirement::PreviousRelease => false,
             // The kernels are known, so a test of a group fails if anything else is missing.
             Requirement::Netkit if is_group => kernel.has_netkit(),
             _ if is_group => true,

@@ -10,6 +10,7 @@ mod selection;
 mod tier;
 mod two_machines;
 
+use std::collections::BTreeSet;
 use std::process::Command;
 use std::thread::{self, JoinHandle};
 
@@ -138,15 +139,21 @@ fn run_tests(
     tests: Vec<Test>,
     report: &str,
 ) -> Result<()> {
-    let has_requirements = tests.iter().any(|test| !test.requirements.is_empty());
+    let requirements = BTreeSet::from_iter(tests.iter().flat_map(|test| test.requirements.clone()));
     let directory = match scope {
         Scope::Tier(tier) => format!("{tier}-tier"),
         Scope::Named(_) => "selected".to_owned(),
     };
-    if matches!(scope, Scope::Named(_)) && has_requirements {
+    let is_named = matches!(scope, Scope::Named(_));
+    if is_named && !requirements.is_empty() {
         setup::for_tests(tests.iter().map(Tier::of).max().unwrap_or(Tier::First))?;
+        for build in requirements.into_iter().filter_map(Requirement::build) {
+            build()?;
+        }
     }
-    let tests = results.runnable(tests, is_met);
+    let tests = results.runnable(tests, |requirement| {
+        (is_named || requirement.build().is_none()) && is_met(requirement)
+    });
     // A newcomer's machine may lack these. No other run may pass without them, as it would test next to nothing.
     if scope != Scope::Tier(Tier::First) {
         for requirement in [Requirement::Root, Requirement::Bpf] {

@@ -8,8 +8,9 @@ use std::fmt;
 
 use anyhow::{Context as _, Result};
 
+use crate::previous;
 use crate::shell::target;
-use crate::vm::quote;
+use crate::vm::{quote, servers};
 
 /// Something that a machine may lack even after `cargo xtask test` has installed its packages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,10 +33,12 @@ pub enum Requirement {
     ProvisioningTools,
     Schemathesis,
     Traefik,
+    WholeMachines,
+    PreviousRelease,
 }
 
 impl Requirement {
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 19] = [
         Self::Root,
         Self::Bpf,
         Self::Esp,
@@ -53,6 +56,8 @@ impl Requirement {
         Self::ProvisioningTools,
         Self::Schemathesis,
         Self::Traefik,
+        Self::WholeMachines,
+        Self::PreviousRelease,
     ];
 
     /// Parses the text of an `ignore` attribute.
@@ -88,12 +93,23 @@ impl Requirement {
             Self::ProvisioningTools => "provisioning tools",
             Self::Schemathesis => "schemathesis",
             Self::Traefik => "Traefik",
+            Self::WholeMachines => "whole machines",
+            Self::PreviousRelease => "the previous release",
         }
     }
 
     /// Returns whether this is a feature of the kernel. Virtual machines run such tests.
     pub fn is_datapath(self) -> bool {
         matches!(self, Self::Esp | Self::Netkit | Self::OpenVswitch)
+    }
+
+    /// Returns the long build that meets this requirement. Its tests run only by name, each as a stage of `qualify`.
+    pub fn build(self) -> Option<fn() -> Result<()>> {
+        match self {
+            Self::WholeMachines => Some(servers::prepare),
+            Self::PreviousRelease => Some(previous::build),
+            _ => None,
+        }
     }
 
     /// Returns whether the probe has to run as root.
@@ -123,6 +139,8 @@ impl Requirement {
             Self::ProvisioningTools => &built(crate::provisioning::ARCHIVE),
             Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
             Self::Traefik => &built("tools/traefik/bin/traefik"),
+            Self::WholeMachines => &built(servers::DIRECTORY),
+            Self::PreviousRelease => &built(previous::PACKAGE),
             Self::Dpkg => "test -e /var/lib/dpkg/status",
             Self::LegacyIptables => "iptables-legacy -t nat -S && ip6tables-legacy -t nat -S",
             Self::MeshLibrary => "go version && test -d /usr/share/gocode/src/github.com/weaveworks/mesh",
@@ -142,6 +160,8 @@ impl Requirement {
             Self::Helm => "cargo xtask setup --kubernetes=conda-forge",
             Self::Schemathesis => "run the tests with access to PyPI",
             Self::Traefik => "install micromamba",
+            Self::WholeMachines => "cargo xtask qualify debian-12 debian-13",
+            Self::PreviousRelease => "cargo xtask qualify upgrade",
             Self::Compose2 => "install Docker's Compose plugin",
             Self::Promtool => "install Prometheus",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",

@@ -32,6 +32,7 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("sim_names", Tier::First),
     ("sim_policy", Tier::First),
     ("sim_protocol", Tier::First),
+    ("upgrade::map_layout", Tier::First),
     // README: one command joins a host, also from behind NAT, and containers find each other by name.
     ("documents::guides::getting_started", Tier::First),
     ("documents::guides::home_and_cloud", Tier::First),
@@ -56,6 +57,9 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     // So are Ansible and cloud-init, and these guides take minutes. Other tests run the commands in them.
     ("documents::guides::a_cluster_with_ansible", Tier::Third),
     ("documents::guides::autoscaling_with_cloud_init", Tier::Third),
+    // These need a further build of weave.
+    ("e2e::servers", Tier::Third),
+    ("e2e::rolling_upgrade", Tier::Third),
     // Fuzzing and soak tests.
     ("chaos::clients_live_through_the_faults_of_a_packaged_daemon", Tier::Third),
     ("api::no_request_causes_a_server_error_or_a_response_outside_the_schema", Tier::Third),

@@ -140,7 +140,7 @@ pub fn host_release() -> Option<String> {
 }
 
 /// Returns the address of the mirror that has `suite`.
-fn mirror(suite: &str) -> Result<String> {
+pub(super) fn mirror(suite: &str) -> Result<String> {
     let security = if suite.ends_with("-security") {
         "-security"
     } else {

@@ -174,33 +174,33 @@ impl Guest {
         run(Command::new("sh").args(["-c", pack]).current_dir(&files))?;
         Ok(directory.join("initrd"))
     }
+}
 
-    /// Returns a command for qemu. A missing qemu is unpacked instead of installed, because Debian's package conflicts
-    /// with other versions of `qemu-utils`.
-    pub(super) fn qemu(&self) -> Result<Command> {
-        let program = format!("qemu-system-{}", self.arch.processor());
-        if let Some(installed) = find(&program) {
-            return Ok(Command::new(installed));
-        }
-        let package = match self.arch {
-            Arch::Amd64 => "qemu-system-x86",
-            Arch::Arm64 => "qemu-system-arm",
-        };
-        let directory = cached(package, |to| {
-            let release = host_release().with_context(|| format!("install {program}"))?;
-            let archive = Archive::open(to, Arch::HOST, &[&release, &format!("{release}-security")])?;
-            archive.download_with_dependencies(&[package], true)?;
-            archive.unpack(to, &[])
-        })?;
-        let libraries = directory.join(format!("usr/lib/{}-linux-gnu", Arch::HOST.processor()));
-        let mut command = Command::new(directory.join("usr/bin").join(program));
-        command.env("QEMU_MODULE_DIR", libraries.join("qemu"));
-        command.env("LD_LIBRARY_PATH", libraries);
-        for firmware in ["usr/share/qemu", "usr/share/seabios"] {
-            command.arg("-L").arg(directory.join(firmware));
-        }
-        Ok(command)
+/// Returns a command for qemu. A missing qemu is unpacked instead of installed, because Debian's package conflicts
+/// with other versions of `qemu-utils`.
+pub(super) fn qemu(arch: Arch) -> Result<Command> {
+    let program = format!("qemu-system-{}", arch.processor());
+    if let Some(installed) = find(&program) {
+        return Ok(Command::new(installed));
     }
+    let package = match arch {
+        Arch::Amd64 => "qemu-system-x86",
+        Arch::Arm64 => "qemu-system-arm",
+    };
+    let directory = cached(package, |to| {
+        let release = host_release().with_context(|| format!("install {program}"))?;
+        let archive = Archive::open(to, Arch::HOST, &[&release, &format!("{release}-security")])?;
+        archive.download_with_dependencies(&[package], true)?;
+        archive.unpack(to, &[])
+    })?;
+    let libraries = directory.join(format!("usr/lib/{}-linux-gnu", Arch::HOST.processor()));
+    let mut command = Command::new(directory.join("usr/bin").join(program));
+    command.env("QEMU_MODULE_DIR", libraries.join("qemu"));
+    command.env("LD_LIBRARY_PATH", libraries);
+    for firmware in ["usr/share/qemu", "usr/share/seabios"] {
+        command.arg("-L").arg(directory.join(firmware));
+    }
+    Ok(command)
 }
 
 /// Unpacks `ovs-dpctl` below `target/kernels`, where the tests look for it. The package is not installed, because that
@@ -219,7 +219,7 @@ pub fn unpack_open_vswitch() -> Result<()> {
 }
 
 /// Returns a directory below `target/kernels`, which `fill` fills unless an earlier call has succeeded.
-fn cached(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
+pub(super) fn cached(name: &str, fill: impl FnOnce(&Path) -> Result<()>) -> Result<PathBuf> {
     let parent = target().join("kernels");
     fs::create_dir_all(&parent)?;
     let lock = File::create(parent.join(format!("{name}.lock")))?;

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
+use super::guest::qemu;
 use super::{Arch, Guest};
 use crate::shell::{root, target};
 
@@ -116,7 +117,7 @@ impl Machine {
             Arch::Amd64 => ("q35", "ttyS0"),
             Arch::Arm64 => ("virt", "ttyAMA0"),
         };
-        let mut command = guest.qemu()?;
+        let mut command = qemu(guest.arch)?;
         command
             .args([
                 "-M",

@@ -4,6 +4,7 @@
 mod debian;
 mod guest;
 mod machine;
+pub mod servers;
 
 use std::time::Duration;
 

@@ -1,0 +1,86 @@
+//! Builds the previous release from its commit, for `tests/tests/rolling_upgrade.rs`.
+
+use std::process::Command;
+use std::{env, fs};
+
+use anyhow::{Context as _, Result};
+
+use crate::setup;
+use crate::shell::{cargo, output_of, remove_cargo_env, root, run, target};
+use crate::vm::Arch;
+
+/// Link to the directory with the .deb, in the target directory.
+pub(crate) const PACKAGE: &str = "previous/package";
+/// Environment variable that names another commit to upgrade from.
+const VARIABLE: &str = "WEAVE_PREVIOUS";
+/// File that was added by the commit which froze the formats.
+const FIRST_SAMPLE: &str = "tests/data/options.txt";
+
+/// Builds the package, unless an earlier call has. A development build has the formats of a release, in a third of the time.
+pub(crate) fn build() -> Result<()> {
+    let commit = commit().with_context(|| {
+        format!("cannot find the previous release: fetch the whole history and its tags, or set {VARIABLE} to a commit")
+    })?;
+    println!("  the previous release is {commit}");
+    let package = target().join("previous").join(&commit);
+    if !package.join("SHA256SUMS").exists() {
+        // The same directory for each commit keeps the libraries that are built.
+        let source = target().join("previous/source");
+        fs::create_dir_all(&source)?;
+        let check_out = r#"git init -q && git fetch -q "$0" "$1" && git checkout -q --force --detach "$1""#;
+        run(Command::new("sh")
+            .args(["-c", check_out])
+            .arg(root())
+            .arg(&commit)
+            .current_dir(&source))?;
+        let xtask = || {
+            let mut command = cargo();
+            remove_cargo_env(&mut command);
+            // Cargo has set this to the working tree's BPF programs.
+            command.env_remove(crate::ebpf::EMBEDDED_DIR);
+            command
+                .current_dir(&source)
+                .args(["run", "--package=xtask", "--"]);
+            command
+        };
+        run(xtask().arg("build-ebpf"))?;
+        let _missing = fs::remove_dir_all(&package);
+        let dist = [
+            "dist",
+            "deb",
+            "--arch",
+            &Arch::HOST.to_string(),
+            "--program=target/debug/weave-ctl",
+            "--out",
+        ];
+        run(xtask().args(dist).arg(&package))?;
+    }
+    setup::link(&package, &target().join(PACKAGE))
+}
+
+/// Returns the commit of the last release with another version, or else the one that froze the formats.
+fn commit() -> Option<String> {
+    let own_tag = concat!("--exclude=v", env!("CARGO_PKG_VERSION"));
+    let name = env::var(VARIABLE)
+        .ok()
+        .or_else(|| git(&["describe", "--tags", "--abbrev=0", "--match=v[0-9]*", own_tag]))
+        .or_else(freeze)?;
+    git(&["rev-parse", "--verify", &format!("{name}^{{commit}}")])
+}
+
+fn freeze() -> Option<String> {
+    // The oldest commit of a shallow clone seems to add every file, and has no parent.
+    git(&[
+        "log",
+        "-1",
+        "--min-parents=1",
+        "--diff-filter=A",
+        "--format=%H",
+        "--",
+        FIRST_SAMPLE,
+    ])
+}
+
+fn git(args: &[&str]) -> Option<String> {
+    output_of("git", &[&["-C", root().to_str()?], args].concat())
+}

@@ -1,0 +1,73 @@
+//! Prepares `target/servers` for the tests on whole machines (`tests/tests/servers.rs`), which boot Debian from a disk.
+//!
+//! | file | content |
+//! |---|---|
+//! | `bookworm/`, `trixie/` | what `disk.sh` leaves |
+//! | `1/`, `2/` | the .deb of the working tree as it is released, in two revisions |
+//! | `qemu` | a script that runs qemu |
+
+use std::ffi::OsStr;
+use std::fs;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+
+use super::debian::{KEYRING, mirror};
+use super::guest::{cached, qemu};
+use super::{Arch, quote};
+use crate::shell::{as_root, run, target};
+use crate::{dist, setup};
+
+/// Directory of the files, in the target directory.
+pub const DIRECTORY: &str = "servers";
+const INSTALL: &str = include_str!("disk.sh");
+const TOOLS: [(&str, &str); 4] = [
+    ("mmdebstrap", "mmdebstrap"),
+    ("mkfs.ext4", "e2fsprogs"),
+    ("ssh", "openssh-client"),
+    (KEYRING, "debian-archive-keyring"),
+];
+
+/// Builds the packages, and the disks that are missing.
+pub fn prepare() -> Result<()> {
+    ensure!(
+        Arch::HOST == Arch::Amd64,
+        "the tests on whole machines need an amd64 host"
+    );
+    setup::need(&TOOLS)?;
+    let directory = target().join(DIRECTORY);
+    let _missing = fs::remove_dir_all(&directory);
+    for revision in [1, 2] {
+        dist::package(revision, &directory.join(revision.to_string()))?;
+    }
+    for suite in ["bookworm", "trixie"] {
+        setup::link(&disk(suite)?, &directory.join(suite))?;
+    }
+    Ok(fs::write(directory.join("qemu"), qemu_script()?)?)
+}
+
+fn disk(suite: &str) -> Result<PathBuf> {
+    let version = BuildHasherDefault::<DefaultHasher>::new().hash_one(INSTALL) as u32;
+    cached(&format!("disk-{suite}-{version:08x}"), |to| {
+        fs::create_dir_all(to)?;
+        let mut shell = as_root("sh")?;
+        run(shell
+            .args(["-c", INSTALL, "disk.sh", suite, &mirror(suite)?])
+            .current_dir(to))
+    })
+}
+
+fn qemu_script() -> Result<String> {
+    let command = qemu(Arch::HOST)?;
+    let word = |text: &OsStr| quote(&text.to_string_lossy());
+    let mut script = String::new();
+    for (name, value) in command.get_envs() {
+        script += &format!("export {}={}\n", name.display(), word(value.unwrap_or_default()));
+    }
+    let arguments = Vec::from_iter(command.get_args().map(word)).join(" ");
+    Ok(format!(
+        "{script}exec {} {arguments} \"$@\"\n",
+        word(command.get_program())
+    ))
+}
