@@ -21,12 +21,14 @@ pub enum Mark {
 
 impl Mark {
     /// Returns the alternative name for a device. It contains the index, because names must be unique.
+    ///
+    /// systemd-networkd also matches alternative names. Those of ports begin with `veth`, so that `Name=!veth*` still spares Docker's.
     fn name(self, ifindex: u32) -> Prop {
         Prop::AltIfName(match self {
             Self::Encrypted => format!("weave-encrypted-{ifindex:x}"),
-            Self::Secondary => format!("weave-secondary-{ifindex:x}"),
-            Self::Restricted => format!("weave-restricted-{ifindex:x}"),
-            Self::Labelled => format!("weave-labelled-{ifindex:x}"),
+            Self::Secondary => format!("veth-weave-secondary-{ifindex:x}"),
+            Self::Restricted => format!("veth-weave-restricted-{ifindex:x}"),
+            Self::Labelled => format!("veth-weave-labelled-{ifindex:x}"),
         })
     }
 
