@@ -400,21 +400,16 @@ impl Watcher {
             }
             // The end of its previous run was reported late, and has cancelled the request.
             (ContainerState::Running(_), _) if is_cancelled => return,
-            // Docker describes no container during a slow start or its own shutdown. A lasting outage is reported elsewhere.
-            _ if matches!(
-                failure,
-                UpdateError::Interface(Error::Net(NetError::NoDocker { .. }))
-            ) =>
-            {
-                tracing::info!(container = %id, "Docker has not described a container; asking again later");
-                self.failed.lock().await.insert(id.clone());
-            }
             _ => {
-                tracing::warn!(
-                    error = %failure,
-                    container = %id,
-                    "cannot attach container, trying again later"
-                );
+                // Docker describes no container during a slow start, or its own shutdown.
+                if matches!(
+                    failure,
+                    UpdateError::Interface(Error::Net(NetError::NoDocker { .. }))
+                ) {
+                    tracing::info!(container = %id, "Docker has not described a container; asking again later");
+                } else {
+                    tracing::warn!(error = %failure, container = %id, "cannot attach container, trying again later");
+                }
                 let text = format!("cannot attach container {id:.12}: {failure}");
                 crate::notices::set(id, Some(Notice::NotAttached(text)));
                 self.failed.lock().await.insert(id.clone());
