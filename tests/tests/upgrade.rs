@@ -1,5 +1,7 @@
 //! Data and peers of other builds (control.md 8.1, 8.6).
 
+mod map_layout;
+
 use std::collections::BTreeSet;
 use std::fs;
 

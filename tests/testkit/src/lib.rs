@@ -8,6 +8,7 @@ pub mod capture;
 pub mod damage;
 pub mod golden;
 mod netns;
+pub mod sample;
 
 pub use netns::{in_new_netns, run};
 
@@ -28,4 +29,9 @@ pub fn unhex(text: &str) -> Vec<u8> {
         .chunks(2)
         .map(|pair| (pair[0] * 16 + pair[1]) as u8)
         .collect()
+}
+
+/// Encodes bytes as hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -7,6 +7,8 @@ mod budget;
 mod byte_stream;
 mod establish;
 #[cfg(test)]
+mod sample_tests;
+#[cfg(test)]
 mod sealed_tests;
 mod socket;
 mod stream;

@@ -1,7 +1,10 @@
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
+
+use weave_testkit::sample::Sample;
 
 use crate::{Error, FIXED, Interval, Layer, Mtu, Resolved, STICKY, VARIABLES, file, resolve, schema};
 
@@ -87,4 +90,34 @@ fn the_tables_name_existing_options() {
     for key in [&FIXED[..], &STICKY, &VARIABLES.map(|(_, key)| key)].concat() {
         schema::find(key).unwrap();
     }
+}
+
+#[test]
+fn the_recorded_sample_of_the_options_is_only_extended() {
+    let mut today = BTreeMap::new();
+    for (key, option) in schema::options() {
+        today.insert(format!("default of {key}"), schema::defaults()[key].to_string());
+        for choice in option.get_possible_values() {
+            let meaning = schema::parse(key, &[choice.get_name().to_owned()]).unwrap();
+            today.insert(
+                format!("value of {key}={}", choice.get_name()),
+                meaning.to_string(),
+            );
+        }
+    }
+    for (key, text) in [
+        ("mtu", "1400"),
+        ("peers", "host1:7000"),
+        ("rekey-after", "90s"),
+        ("rekey-after", "7d"),
+        ("ipalloc-range", "10.96.0.0/12"),
+        ("trusted-subnets", "10.0.0.0/8,fd00::/8"),
+    ] {
+        let meaning = schema::parse(key, &[text.to_owned()]).unwrap();
+        today.insert(format!("value of {key}={text}"), meaning.to_string());
+    }
+    for (variable, key) in VARIABLES {
+        today.insert(format!("variable {variable}"), key.to_owned());
+    }
+    Sample::open("options").check_kept(&today);
 }

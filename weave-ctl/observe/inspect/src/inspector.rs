@@ -2,6 +2,8 @@
 
 mod check;
 mod lookup;
+#[cfg(test)]
+mod sample_tests;
 
 use std::collections::HashMap;
 use std::net::IpAddr;

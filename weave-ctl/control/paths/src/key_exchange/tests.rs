@@ -1,6 +1,8 @@
 //! Tests of the key exchange between two hosts.
 #![allow(clippy::unwrap_used)]
 
+mod samples;
+
 use std::collections::BTreeSet;
 
 use proptest::prelude::{ProptestConfig, prop, proptest};

@@ -112,4 +112,25 @@ mod tests {
         }
         assert_eq!([keys.len(), spis.len()], [4 * LANES; 2]);
     }
+
+    #[test]
+    fn the_recorded_sample_of_spis_and_keys_is_unchanged() {
+        let name = format!("protocol-{}/esp", weave_mesh::handshake::DIALECT.1);
+        let mut sample = weave_testkit::sample::Sample::open(&name);
+        let secret = SessionKey::new([7; 32]);
+        let receiver = PeerName::from_u64(1).unwrap();
+        for (name, encapsulation) in [("native", Encapsulation::Native), ("NAT-T", Encapsulation::Udp)] {
+            let lanes = lane_parameters(&secret, encapsulation, receiver).unwrap();
+            sample.check_json(
+                &format!("{name} SPIs"),
+                &Vec::from_iter(lanes.iter().map(|lane| lane.spi)),
+            );
+            for (number, lane) in lanes.iter().enumerate() {
+                sample.check_bytes(
+                    &format!("{name} key {number}"),
+                    &*derive_key(lane, &secret, receiver).unwrap(),
+                );
+            }
+        }
+    }
 }

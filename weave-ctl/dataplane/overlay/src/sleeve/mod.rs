@@ -66,6 +66,8 @@ pub mod packet;
 pub mod peer;
 mod probe;
 mod reassembly;
+#[cfg(test)]
+mod sample_tests;
 pub(crate) mod seal;
 mod segment;
 mod send_queue;

@@ -61,3 +61,29 @@ fn split_number(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (number, rest) = bytes.split_first_chunk()?;
     Some((u64::from_be_bytes(*number), rest))
 }
+
+#[cfg(test)]
+mod tests {
+    use weave_mesh::handshake::DIALECT;
+    use weave_testkit::sample::Sample;
+
+    use super::Body;
+
+    #[test]
+    fn the_recorded_sample_of_connections_over_udp_is_unchanged() {
+        let mut sample = Sample::open(&format!("protocol-{}/udp-connections", DIALECT.1));
+        for (name, body) in [
+            ("hello", Body::Hello),
+            ("cookie", Body::Cookie(2)),
+            ("open", Body::Open(2, vec![3, 4])),
+            ("segment", Body::Segment(vec![3, 4])),
+            ("reset", Body::Reset),
+            ("ping", Body::Ping),
+            ("pong", Body::Pong),
+        ] {
+            let datagram = body.encode(1);
+            sample.check_bytes(name, &datagram);
+            assert_eq!(Body::decode(&datagram), Some((1, body)));
+        }
+    }
+}
