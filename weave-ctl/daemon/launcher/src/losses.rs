@@ -1,4 +1,4 @@
-//! What a host loses by a reset, a removal or a purge, and what is left for the user to do. All of it is known without a daemon.
+//! Warnings and advice for a reset, a removal or a purge. None of them needs a running daemon.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
@@ -86,12 +86,12 @@ async fn of_dependent_containers(env: &Env) -> BTreeSet<String> {
     losses
 }
 
-/// What a departing host leaves behind in its cluster.
+/// State that a departing host leaves behind in its cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Remains {
-    /// It is revoked, or a clone of the host that owns its key and addresses.
+    /// The host is revoked, or a clone of the one that owns its key and addresses.
     Nothing,
-    /// It hands its addresses over.
+    /// The host hands its addresses over.
     Key,
     KeyAndAddresses,
 }
