@@ -27,7 +27,8 @@ const SERVERS: [Server; 3] = [
 const NEW_WARNINGS: &str = r#"
     read_new() { journalctl --quiet --output=cat --unit='weave.service' --unit=weave-standby.service --unit=weave-plugin.socket "$@"; }
     read_new --cursor-file=/root/all.cursor | sed -n '/blocked by Weave NPC/d; /^\(WARN\|ERRO\|FATA\)\|panicked/p'
-    read_new --cursor-file=/root/warnings.cursor --priority=warning
+    # On Debian 12, journalctl fails if it finds nothing. A real error prints a message.
+    read_new --cursor-file=/root/warnings.cursor --priority=warning 2>&1 || true
     sync /root/*.cursor 2>/dev/null || true"#;
 
 #[test]
