@@ -127,6 +127,11 @@ impl Daemon {
                 _ = heartbeat.tick() => watchdog.feed(),
                 () = &mut timer, if deadline.is_some() => {}
             }
+            // A busy runtime polls descriptors late, while sleeve's threads wake this task at once. If their probes overtook
+            // those of the fast path, both ends would count the latter as lost.
+            for heartbeat in self.paths.take_heartbeats() {
+                self.handle(Input::Path(PathInput::Heartbeat(heartbeat)));
+            }
         }
     }
 

@@ -48,6 +48,14 @@ pub(crate) type NewTables = Arc<Mutex<Option<Tables>>>;
 /// BPF ring buffer with heartbeats and traffic notifications, pollable like a socket.
 struct Ring(RingBuf<MapData>);
 
+impl Ring {
+    /// Takes up to [`BATCH`] events. A malformed one is `None`.
+    fn take(&mut self) -> Vec<Option<Heartbeat>> {
+        let events = std::iter::from_fn(|| Some(Heartbeat::read(&self.0.next()?)));
+        events.take(BATCH).collect()
+    }
+}
+
 impl AsRawFd for Ring {
     fn as_raw_fd(&self) -> RawFd {
         self.0.as_raw_fd()
@@ -147,16 +155,24 @@ impl PathDriver {
             return std::future::pending().await;
         };
         let mut guard = ring.readable_mut().await?;
-        let ring = &mut guard.get_inner_mut().0;
-        let items: Vec<_> = std::iter::from_fn(|| Some(Heartbeat::read(&ring.next()?)))
-            .take(BATCH)
-            .collect();
-        // The kernel sends no wake-up while items are left.
-        if items.len() < BATCH {
+        let events = guard.get_inner_mut().take();
+        // The kernel sends no wake-up while events are left.
+        if events.len() < BATCH {
             guard.clear_ready();
         }
+        Ok(self.dispatch(events))
+    }
+
+    /// Returns the heartbeats that have arrived, also if the runtime hasn't noticed them yet. It makes no system call.
+    pub fn take_heartbeats(&mut self) -> Vec<Heartbeat> {
+        let events = self.ring.as_mut().map(|ring| ring.get_mut().take());
+        self.dispatch(events.unwrap_or_default())
+    }
+
+    /// Passes traffic notifications to the sampler, and returns the heartbeats.
+    fn dispatch(&self, events: Vec<Option<Heartbeat>>) -> Vec<Heartbeat> {
         let mut heartbeats = Vec::new();
-        for event in items.into_iter().flatten() {
+        for event in events.into_iter().flatten() {
             if event.frame_len != 0 {
                 heartbeats.push(event);
             } else if let Some(wakeups) = &self.wakeups
@@ -165,7 +181,7 @@ impl PathDriver {
                 wakeups.add(TrafficSource::Kernel(id));
             }
         }
-        Ok(heartbeats)
+        heartbeats
     }
 
     /// Carries out a command. Returns the input with which the node has to be answered, if any.
