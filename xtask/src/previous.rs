@@ -16,7 +16,7 @@ const VARIABLE: &str = "WEAVE_PREVIOUS";
 /// File that was added by the commit which froze the formats.
 const FIRST_SAMPLE: &str = "tests/data/options.txt";
 
-/// Builds the package, unless an earlier call has. A development build has the formats of a release, in a third of the time.
+/// Builds the package, unless an earlier call has. A development build has the formats of a release, and needs no link-time optimisation.
 pub(crate) fn build() -> Result<()> {
     let commit = commit().with_context(|| {
         format!("cannot find the previous release: fetch the whole history and its tags, or set {VARIABLE} to a commit")

@@ -19,6 +19,7 @@ use crate::{Env, Failure, Outcome, note, stop};
 
 /// Time limit for the names of containers, as the daemon may hang.
 const TIMEOUT: Duration = Duration::from_secs(3);
+const FREE_ADDRESSES: &str = "NOTE: if this host had peers and won't return, run 'weave rmpeer' for it on one of them to free its addresses.";
 /// weave keeps no list of projects, and one that is down has no containers by which to find it.
 const UNDO_COMPOSE: &str = "NOTE: a Compose project can't start without weave after 'weave compose setup'. \
     Run 'weave compose undo' in its directory. If weave is uninstalled, delete the file that says \
@@ -101,10 +102,13 @@ pub(super) fn advice(env: &Env, remains: Remains) -> Vec<String> {
     if !weave_client::presence::has_data(&env.paths) {
         return Vec::new();
     }
-    let credentials = host_key::load(&saved::directories(&env.paths, None))
-        .ok()
-        .flatten();
-    let mut notes = Vec::from_iter(cluster_advice(credentials.as_ref(), remains));
+    let about_cluster = match host_key::load(&saved::directories(&env.paths, None)) {
+        _ if remains == Remains::Nothing => None,
+        Ok(None) => (remains == Remains::KeyAndAddresses).then(|| FREE_ADDRESSES.to_owned()),
+        Ok(Some(credentials)) => key_to_revoke(&credentials).map(|key| advise_revocation(&key)),
+        Err(_) => Some(advise_revocation("HOST")),
+    };
+    let mut notes = Vec::from_iter(about_cluster);
     if may_have_docker(env) {
         notes.push(UNDO_COMPOSE.to_owned());
     }
@@ -119,22 +123,27 @@ fn may_have_docker(env: &Env) -> bool {
     }
 }
 
-fn cluster_advice(credentials: Option<&Credentials>, remains: Remains) -> Option<String> {
-    let Some(credentials) = credentials else {
-        let text = "NOTE: if this host had peers and won't return, run 'weave rmpeer' for it on one of them to free its addresses.";
-        return (remains == Remains::KeyAndAddresses).then(|| text.to_owned());
-    };
-    let own = credentials.own().filter(|own| own.is_member())?;
-    let mut hosts = credentials.roster.hosts().values();
-    let is_alone = hosts.all(|host| host.name == own.name || !host.is_member());
+/// Only a running daemon can tell a clone from its original, so the advice names that exception.
+fn advise_revocation(host: &str) -> String {
+    format!(
+        "NOTE: this host's key stays a member of the cluster. Unless the host will return or is a clone of another, \
+         run 'weave revoke {host:.16}' on an admin."
+    )
+}
+
+fn key_to_revoke(credentials: &Credentials) -> Option<String> {
     // An ephemeral host is removed by itself, and revoking it would end the token of its whole group.
-    if remains == Remains::Nothing || is_alone || own.lease.is_some() {
-        return None;
-    }
-    let key = credentials.key.public().to_string();
-    Some(format!(
-        "NOTE: this host's key stays a member of the cluster. If the host won't return, run 'weave revoke {key:.16}' on an admin."
-    ))
+    let is_ephemeral = credentials.own()?.lease.is_some();
+    let is_alone = roles_of_others(credentials)?.is_empty();
+    (!is_ephemeral && !is_alone).then(|| credentials.key.public().to_string())
+}
+
+/// Returns the role of each other member; `None` if this host isn't one.
+fn roles_of_others(credentials: &Credentials) -> Option<Vec<Role>> {
+    let own = credentials.own().filter(|own| own.is_member())?;
+    let hosts = credentials.roster.hosts().values();
+    let others = hosts.filter(|host| host.is_member() && host.name != own.name);
+    Some(others.map(|host| host.role).collect())
 }
 
 async fn containers(env: &Env) -> Result<Vec<String>, Failure> {
@@ -149,12 +158,10 @@ async fn containers(env: &Env) -> Result<Vec<String>, Failure> {
 }
 
 fn membership(credentials: &Credentials) -> Option<&'static str> {
-    let own = credentials.own().filter(|own| own.is_member())?;
-    let hosts = credentials.roster.hosts().values();
-    let others = Vec::from_iter(hosts.filter(|host| host.is_member() && host.name != own.name));
+    let others = roles_of_others(credentials)?;
     Some(if others.is_empty() {
         "the whole cluster and its policies: this is its only host, and its only admin"
-    } else if own.role == Role::Admin && others.iter().all(|host| host.role != Role::Admin) {
+    } else if credentials.own()?.role == Role::Admin && !others.contains(&Role::Admin) {
         "the only admin: nobody can invite, revoke or change policies until a member runs 'weave recover' with the recovery key"
     } else {
         "this host's key: it can return only with 'weave join' and a new token"

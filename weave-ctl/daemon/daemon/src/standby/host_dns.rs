@@ -64,7 +64,8 @@ pub async fn container_losses(run_dir: &Path, default_engine: &str) -> Vec<Strin
         record.is_some_and(|record| record.settings.is_reached_at(ip))
     });
     let found = tokio::time::timeout(LISTING_TIMEOUT, search).await;
-    let unknown = "DNS in any containers of the proxy or of 'weave dns-args' (Docker is too slow to list them): recreate them";
+    let unknown = "the limits of any sandboxes, the networks of any Compose projects, and DNS in any containers of the proxy \
+        or of 'weave dns-args' (Docker is too slow to list them)";
     found.unwrap_or_else(|_| vec![unknown.to_owned()])
 }
 
