@@ -67,12 +67,16 @@ fn sent() -> [Vec<u8>; 2] {
     ]
 }
 
-fn received() -> [Vec<u8>; 2] {
-    let frames = [
-        ipv4_frame(LOCAL_MAC, REMOTE_MAC, 100, true),
-        ipv6_frame(LOCAL_MAC, REMOTE_MAC, 100),
-    ];
-    frames.map(|frame| vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &frame))
+fn received() -> Vec<Vec<u8>> {
+    let mut frames = vec![ipv4_frame(LOCAL_MAC, REMOTE_MAC, 100, true)];
+    if can_decapsulate_other_version() {
+        frames.push(ipv6_frame(LOCAL_MAC, REMOTE_MAC, 100));
+    }
+    Vec::from_iter(
+        frames
+            .iter()
+            .map(|frame| vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, frame)),
+    )
 }
 
 #[test]
@@ -80,7 +84,7 @@ fn received() -> [Vec<u8>; 2] {
 fn a_packet_that_differs_in_any_bit_gets_its_own_result() {
     let mut fixture = on_one_cpu("cache-bits");
     for (program, packets, source) in [
-        (PORT_PROGRAM, sent(), LOCAL_MAC),
+        (PORT_PROGRAM, sent().to_vec(), LOCAL_MAC),
         (UNDERLAY, received(), REMOTE_MAC),
     ] {
         for (packet, bit) in packets
@@ -149,7 +153,10 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
         )
     });
     let senders = senders.collect();
-    for (program, packets, changes) in [(PORT_PROGRAM, sent(), sending), (UNDERLAY, received(), receiving)] {
+    for (program, packets, changes) in [
+        (PORT_PROGRAM, sent().to_vec(), sending),
+        (UNDERLAY, received(), receiving),
+    ] {
         for packet in &packets {
             for (name, change) in changes {
                 let before = fixture.cache(program, packet);
@@ -161,13 +168,13 @@ fn changes_of_the_maps_apply_to_the_next_packet() {
             }
         }
     }
-    for (program, [packet, _], source) in [
-        (PORT_PROGRAM, sent(), LOCAL_MAC),
+    for (program, packets, source) in [
+        (PORT_PROGRAM, sent().to_vec(), LOCAL_MAC),
         (UNDERLAY, received(), REMOTE_MAC),
     ] {
-        fixture.cache(program, &packet);
+        fixture.cache(program, &packets[0]);
         fixture.change_config(|config| config.clock_s = 2000);
-        fixture.tc(program, &packet);
+        fixture.tc(program, &packets[0]);
         assert_eq!(
             fixture.mac(source).unwrap().last_seen_s,
             2000,

@@ -99,17 +99,28 @@ fn other_frames_of_a_container() {
 fn vxlan_packets_for_this_host_are_decapsulated() {
     let mut fixture = Fixture::new("decap");
     fixture.set_local_mac(LOCAL_MAC, VETH);
-    for inner in [
-        ipv4_frame(LOCAL_MAC, REMOTE_MAC, 84, true),
-        ipv6_frame(LOCAL_MAC, REMOTE_MAC, 84),
+    for (inner, is_supported) in [
+        (ipv4_frame(LOCAL_MAC, REMOTE_MAC, 84, true), true),
+        (
+            ipv6_frame(LOCAL_MAC, REMOTE_MAC, 84),
+            can_decapsulate_other_version(),
+        ),
     ] {
         let before = fixture.maps.counters().unwrap();
-        let (verdict, out) = fixture.tc(
-            "weave_underlay",
-            &vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner),
+        let packet = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &inner);
+        let result = fixture.tc("weave_underlay", &packet);
+        assert_eq!(
+            result,
+            if is_supported {
+                (REDIRECT, inner)
+            } else {
+                (NEXT, packet)
+            }
         );
-        assert_eq!((verdict, out), (REDIRECT, inner));
-        assert!(fixture.counted_since(&before).contains(&("decap", 1)));
+        assert_eq!(
+            fixture.counted_since(&before).contains(&("decap", 1)),
+            is_supported
+        );
     }
     let entry = fixture.mac(REMOTE_MAC).unwrap();
     assert_eq!(

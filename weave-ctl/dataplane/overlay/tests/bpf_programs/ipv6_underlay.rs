@@ -122,14 +122,23 @@ fn frames_get_an_ipv6_header() {
 #[ignore = "needs root"]
 fn frames_for_local_containers_lose_the_ipv6_header() {
     let mut fixture = ipv6_fixture("decap6");
-    for frame in frames(LOCAL_MAC, REMOTE_MAC) {
+    let [ipv4, ipv6] = frames(LOCAL_MAC, REMOTE_MAC);
+    for (frame, is_supported) in [(ipv4, can_decapsulate_other_version()), (ipv6, true)] {
         let before = fixture.maps.counters().unwrap();
         let packet = vxlan(THEIR_IP, OUR_ID, THEIR_ID, 64, &frame);
-        let (verdict, out) = fixture.tc("weave_underlay", &packet);
-        let counted = fixture.counted_since(&before);
-        assert_eq!(verdict, REDIRECT, "{counted:?}");
-        assert!(counted.contains(&("decap", 1)), "{counted:?}");
-        assert_eq!(out, frame);
+        let result = fixture.tc("weave_underlay", &packet);
+        assert_eq!(
+            result,
+            if is_supported {
+                (REDIRECT, frame)
+            } else {
+                (NEXT, packet)
+            }
+        );
+        assert_eq!(
+            fixture.counted_since(&before).contains(&("decap", 1)),
+            is_supported
+        );
     }
     let [frame, _] = frames(LOCAL_MAC, REMOTE_MAC);
     let (verdict, _) = fixture.tc("weave_underlay", &vxlan(ip(99), OUR_ID, THEIR_ID, 64, &frame));
