@@ -12,9 +12,18 @@ use serde::{Deserialize, Serialize};
 use super::stages::{STAGES, Stage};
 use crate::setup;
 use crate::shell::{root, stdout_of, target};
+use crate::test::Tier;
 
 /// Files that get the results of a run and the date of the release, and so must not void those results.
 const WRITTEN_AFTERWARDS: [&str; 2] = ["docs/stability.md", "CHANGELOG.md"];
+
+/// Directories whose code only runs tests.
+const TEST_RUNNERS: [&str; 4] = [
+    "xtask/lab/",
+    "xtask/src/qualify/",
+    "xtask/src/test/",
+    "xtask/src/vm/",
+];
 
 /// Result of a stage that has run to its end.
 #[derive(Serialize, Deserialize)]
@@ -28,8 +37,10 @@ pub struct Outcome {
 /// Results for the present sources.
 pub struct Report {
     directory: PathBuf,
-    /// Digest of the sources. Outcomes are saved with it, and count only while it stays the same.
+    /// Digest of all sources.
     sources: u64,
+    /// Digest of the code of a release.
+    code: u64,
 }
 
 impl Report {
@@ -39,8 +50,18 @@ impl Report {
         fs::create_dir_all(&directory)?;
         Ok(Self {
             directory,
-            sources: digest_of_sources()?,
+            sources: digest_of(|path| !WRITTEN_AFTERWARDS.contains(&path))?,
+            code: digest_of(is_code_of_release)?,
         })
+    }
+
+    /// Returns the digest with which a stage's outcome is saved. The outcome counts only while that stays the same.
+    fn digest(&self, stage: &Stage) -> u64 {
+        match stage.tier {
+            Tier::First | Tier::Second => self.sources,
+            // These take many hours. A repair of one stage's test must not void the others.
+            Tier::Third => self.code,
+        }
     }
 
     /// Returns the path of a stage's log.
@@ -56,7 +77,7 @@ impl Report {
     fn outcome(&self, stage: &Stage) -> Option<Outcome> {
         let saved = fs::read(self.file(stage)).ok()?;
         let (sources, outcome): (u64, Outcome) = serde_json::from_slice(&saved).ok()?;
-        (sources == self.sources).then_some(outcome)
+        (sources == self.digest(stage)).then_some(outcome)
     }
 
     /// Returns whether the stage has passed on the present sources.
@@ -71,7 +92,7 @@ impl Report {
 
     /// Saves the outcome of a stage.
     pub fn save(&self, stage: &Stage, outcome: &Outcome) -> Result<()> {
-        let saved = serde_json::to_vec(&(self.sources, outcome))?;
+        let saved = serde_json::to_vec(&(self.digest(stage), outcome))?;
         Ok(fs::write(self.file(stage), saved)?)
     }
 
@@ -100,14 +121,21 @@ impl Report {
     }
 }
 
-/// Returns a digest of all files that Git doesn't ignore, whether or not they are committed.
-fn digest_of_sources() -> Result<u64> {
+fn is_code_of_release(path: &str) -> bool {
+    let is_document = path.starts_with("docs/") || path.ends_with(".md");
+    let is_test = path.split('/').any(|name| name == "tests");
+    let runs_tests = TEST_RUNNERS.iter().any(|directory| path.starts_with(directory));
+    !(is_document || is_test || runs_tests)
+}
+
+/// Returns a digest of the selected files that Git doesn't ignore, whether or not they are committed.
+fn digest_of(is_selected: fn(&str) -> bool) -> Result<u64> {
     setup::need(&[("git", "git")])?;
     let mut git = Command::new("git");
     git.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     let listing = stdout_of(git.current_dir(root())).context("run this in a clone of the repository")?;
     let mut paths = Vec::from_iter(listing.split_terminator('\0'));
-    paths.retain(|path| !WRITTEN_AFTERWARDS.contains(path));
+    paths.retain(|path| is_selected(path));
     // Git lists new files apart, so a commit would change the order.
     paths.sort_unstable();
     let mut digest = DefaultHasher::new();
@@ -117,4 +145,24 @@ fn digest_of_sources() -> Result<u64> {
         }
     }
     Ok(digest.finish())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn everything_that_shapes_a_release_voids_the_long_stages() {
+        for path in [
+            "Cargo.lock",
+            "weave-ebpf/src/main.rs",
+            "contrib/systemd/weave.service",
+            "xtask/src/dist/mod.rs",
+        ] {
+            assert!(is_code_of_release(path), "{path}");
+        }
+        for path in ["README.md", "tests/tests/servers.rs", "xtask/lab/src/soak.rs"] {
+            assert!(!is_code_of_release(path), "{path}");
+        }
+    }
 }
