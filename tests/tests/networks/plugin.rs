@@ -171,8 +171,12 @@ fn docker_networks_are_named_networks() {
             found.contains("container stray is cut off")
         })?;
         ensure!(!two.host().sh("docker exec stray ip link")?.contains("eth0"));
+        wait_printed(&two, &["doctor"], |found| found.contains("docker restart client"))?;
         two.host().sh("docker restart --time 0 client")?;
         two.wait_ping("client", address(&one, "web", "front")?)?;
+        wait_printed(&two, &["doctor"], |found| {
+            !found.contains("docker restart client")
+        })?;
         Ok(())
     });
 }

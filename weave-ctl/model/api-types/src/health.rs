@@ -194,6 +194,8 @@ pub enum Notice {
     LabelIgnored(String),
     /// The container with this name has had rules, and has lost its last weave interface.
     CutOff(String),
+    /// The container with this name is on one of Docker's weave networks, but has no interface there.
+    InterfaceLost(String),
     /// Containers run without a function that weave could not provide.
     #[serde(rename_all = "PascalCase")]
     Degraded {

@@ -124,6 +124,9 @@ fn noticed(notice: &Notice) -> Finding {
             .why("it has left its last weave network, which does not end a sandbox or a network policy")
             .run(format!("to apply its rules again: docker network connect weave {name}"))
             .run(format!("to end them: weave detach {name}")),
+        Notice::InterfaceLost(name) => Finding::problem(Code::ContainerNotAttached, format!("{name} has lost its interface on a weave network"))
+            .why("'weave reset' deletes the interfaces on named networks, and Docker creates them only when a container starts")
+            .run(format!("docker restart {name}")),
         Notice::Degraded { containers, effect, reason, advice } => Finding::warning(Code::ContainerDegraded, format!("for {}, {effect}: {reason}", list(containers)))
             .run(advice),
         Notice::RawSockets(name) => Finding::note(Code::RawSockets, format!("the sandbox {name} has the capability NET_RAW"))

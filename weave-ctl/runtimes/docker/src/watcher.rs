@@ -2,6 +2,7 @@
 //! the network plugin, those for which a container waits in `/w/w`, and those that `weave attach` has asked for.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use weave_api_types::Notice;
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Slot, Wanted, qualify};
 use weave_linux::container::{Container, may_configure_network, may_use_raw_sockets};
 use weave_linux::omissions::Function;
-use weave_linux::{NetError, Netns, container_guard, own_address, plugin_pair};
+use weave_linux::{NetError, Netlink, Netns, container_guard, own_address, plugin_pair, underlay};
 use weave_names::containers::{self, Asker};
 use weave_node::{ContainerLife, RequestError};
 
@@ -402,15 +403,15 @@ impl Watcher {
             (ContainerState::Running(_), _) if is_cancelled => return,
             _ => {
                 // Docker describes no container during a slow start, or its own shutdown.
-                if matches!(
-                    failure,
-                    UpdateError::Interface(Error::Net(NetError::NoDocker { .. }))
-                ) {
+                let text = if let UpdateError::Interface(Error::Net(NetError::NoDocker { reason, .. })) =
+                    &failure
+                {
                     tracing::info!(container = %id, "Docker has not described a container; asking again later");
+                    format!("cannot inspect container {id:.12}, which may still be starting: {reason}")
                 } else {
                     tracing::warn!(error = %failure, container = %id, "cannot attach container, trying again later");
-                }
-                let text = format!("cannot attach container {id:.12}: {failure}");
+                    format!("cannot attach container {id:.12}: {failure}")
+                };
                 crate::notices::set(id, Some(Notice::NotAttached(text)));
                 self.failed.lock().await.insert(id.clone());
             }
@@ -484,7 +485,13 @@ impl Watcher {
         } else {
             self.cut_off.lock().await.remove(id);
         }
-        crate::notices::set(&label, rules_notice(&found, !ours.is_empty(), is_cut_off));
+        let mut notice = rules_notice(&found, !ours.is_empty(), is_cut_off);
+        for endpoint in found.endpoints.iter().filter(|one| !is_cut_off && !is_ours(one)) {
+            if self.has_lost_interface(&opened, endpoint).await {
+                notice = Some(Notice::InterfaceLost(found.name.clone()));
+            }
+        }
+        crate::notices::set(&label, notice);
         let requested = || found.requested_addresses(self.proxy.default_ipalloc);
         let requested = found.waits_for_weave().then(requested).transpose();
         if let Err(why) = &requested {
@@ -528,6 +535,18 @@ impl Watcher {
             self.verify_engine(&found, port).await;
         }
         result
+    }
+
+    /// Returns whether Docker lists a container on a weave network, although it lacks its address there.
+    async fn has_lost_interface(&self, opened: &Container, endpoint: &NetworkEndpoint) -> bool {
+        if self.finisher.networks.contains(&endpoint.network_id)
+            && let Some(Ok(address)) = endpoint.address.as_deref().map(str::parse::<IpAddr>)
+            && let Ok(nl) = Netlink::open(&opened.ns).await
+            && let Ok(present) = underlay::addresses(&nl).await
+        {
+            return present.iter().all(|(_, ip)| *ip != address);
+        }
+        false
     }
 
     async fn verify_engine(&self, found: &DockerContainer, port: &str) {

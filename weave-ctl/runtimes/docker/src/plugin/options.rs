@@ -235,6 +235,10 @@ impl Networks {
         self.networks.borrow().get(id).cloned()
     }
 
+    pub(crate) fn contains(&self, id: &str) -> bool {
+        self.networks.borrow().contains_key(id)
+    }
+
     pub(super) fn all(&self) -> BTreeMap<String, Known> {
         self.networks.borrow().clone()
     }
