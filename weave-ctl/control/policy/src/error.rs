@@ -37,6 +37,8 @@ pub enum PolicyError {
     Duplicate(DocumentId),
     #[error("{0}")]
     Record(&'static str),
+    #[error("it is not signed by a host that may publish it")]
+    Unauthorised,
     #[error("the policies and labels exceed {0} MiB from one host, or {1} MiB from all: delete some")]
     Full(usize, usize),
     #[error("only an admin can change policies, and this host is none: see 'weave hosts'")]

@@ -345,11 +345,15 @@ impl RecordSet for PolicyChannel {
         for line in str::from_utf8(payload).unwrap_or("?").lines() {
             if let Err(why) = self.receive_line(out, line, &mut valid, &mut new) {
                 self.refused += 1;
-                if self.refused.is_power_of_two() {
-                    tracing::warn!(
-                        error = %why, count = self.refused,
-                        "skipping another host's record of network policy"
-                    );
+                match why {
+                    _ if !self.refused.is_power_of_two() => {}
+                    // Hosts learn of a new or revoked member at different times.
+                    PolicyError::Unauthorised => {
+                        tracing::info!(reason = %why, count = self.refused, "skipping another host's record of network policy")
+                    }
+                    _ => {
+                        tracing::warn!(error = %why, count = self.refused, "skipping another host's record of network policy")
+                    }
                 }
             }
         }

@@ -333,9 +333,7 @@ impl Records {
         };
         if !self.is_authorised(&entry) || self.locked().is_some() && known.is_some_and(displaces) {
             self.has_refused = true;
-            return Err(PolicyError::Record(
-                "it is not signed by a host that may publish it",
-            ));
+            return Err(PolicyError::Unauthorised);
         }
         // This host must see the version of a forged list of its containers in order to correct it. There are only few.
         if origin != self.own || entry.document_id().is_some() {
