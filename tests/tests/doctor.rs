@@ -162,7 +162,7 @@ fn doctor_explains_why_no_daemon_runs() {
 
         // Before the first launch, doctor says that no daemon has run here.
         let (what, _) = wait_finding(host, "daemon-not-running")?;
-        ensure!(what.contains("none has run here before"), "{what}");
+        ensure!(what.contains("the host is in no cluster"), "{what}");
 
         // After a crash, it finds the remaining bridge and suggests `launch --resume`.
         host.launch(&[])?;

@@ -8,6 +8,8 @@ const WARNING_SKEW: u64 = 60;
 const MAX_SKEW: u64 = 900;
 const WHY: &str =
     "Weave Net 2 peers with WeaveDNS close connections to hosts whose clock is off by more than 900 s";
+const WHY_WITH_HOST_KEYS: &str =
+    "weave works all the same, but the hosts' logs and times of expiry don't agree";
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
@@ -46,12 +48,15 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         _ => format!(" (compared with the median of {} clocks)", others + 1),
     };
     let what = format!("{}{reference}", list(&text));
-    let finding = if worst > MAX_SKEW {
-        Finding::problem(Code::ClockSkew, what)
+    // A cluster that accepts only host keys has no Weave Net peers.
+    let finding = if view.report.cluster.as_ref().is_some_and(|cluster| cluster.locked) {
+        Finding::warning(Code::ClockSkew, what).why(WHY_WITH_HOST_KEYS)
+    } else if worst > MAX_SKEW {
+        Finding::problem(Code::ClockSkew, what).why(WHY)
     } else {
-        Finding::warning(Code::ClockSkew, what)
+        Finding::warning(Code::ClockSkew, what).why(WHY)
     };
     let step = "timedatectl set-ntp true (or chronyc makestep), on the hosts named above";
-    found.push(finding.why(WHY).run(step));
+    found.push(finding.run(step));
     found
 }

@@ -175,7 +175,7 @@ fn not_running(facts: &HostFacts) -> Finding {
     let mut what = "no weave daemon is running on this host".to_owned();
     let never_launched = !facts.is_set_up && facts.bridge.is_none();
     if never_launched {
-        what.push_str(", and none has run here before");
+        what.push_str(", and the host is in no cluster");
     } else if let Some(bridge) = &facts.bridge {
         let name = &facts.bridge_name;
         let ports = bridge.ports.len();

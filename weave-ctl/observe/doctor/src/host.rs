@@ -240,8 +240,8 @@ fn check_repairs(repairs: &Repairs, found: &mut Vec<Finding>) {
                     repairs.latest
                 ),
             )
-            .why("containers are disconnected for a moment each time; the cause is often a network manager, but one such repair is normal after 'weave reset' and 'weave restore'")
-            .run("configure that program to ignore the interfaces weave*, vethw* and vxlan-*: see docs/reference/repair.md"),
+            .why("containers are disconnected for a moment each time; the cause is often a network manager or the reload of a firewall, but one such repair is normal after 'weave reset' and 'weave restore'")
+            .run("configure that program to leave weave's interfaces, firewall tables and IPsec states alone: see docs/reference/repair.md"),
         );
     }
 }

@@ -115,7 +115,10 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             )
             .why("that is slower, and each lost packet delays all containers' traffic to the peer")
             .run(format!("allow UDP to the same ports as TCP: {}", list(&targets)))
-            .run("weave then returns to UDP without a restart"),
+            .run(format!(
+                "for the fast path, also allow UDP {}; neither change needs a restart",
+                view.report.router.port.wrapping_add(1)
+            )),
         );
     }
     // Without a fast path on this host, individual peers need no finding.
@@ -158,7 +161,7 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
             .run("weave status paths");
     }
     let finding = Finding::warning(Code::StuckOnSleeve, what)
-        .why("traffic to these peers goes through userspace, which is much slower");
+        .why("traffic to these peers goes through userspace, which is much slower, until weave finds that the fast path works");
     let recent = remotes.iter().any(|one| one.overlay_seconds < MTU_PROBE_TIME);
     if matches!(
         (reason, recent),
@@ -171,7 +174,7 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
     let router = &view.report.router;
     let affected = router.remotes().filter(|(_, remote)| remotes.contains(remote));
     let udp = allow_udp(router.port, affected.map(|(connection, _)| connection));
-    let finding = match (reason, reason.symptom()) {
+    match (reason, reason.symptom()) {
         (Fallback::MtuTooLarge { .. } | Fallback::MtuBelowWeaveNet { .. }, _) => {
             finding.run("weave options set --mtu auto on all hosts, or raise the MTU of the path")
         }
@@ -188,6 +191,5 @@ fn on_sleeve(view: &View<'_>, reason: &Fallback, remotes: &[&Remote]) -> Finding
             .run("allow ESP (IP protocol 50) between the hosts, in both directions")
             .run(udp),
         _ => finding.run(udp),
-    };
-    finding.run("weave then returns to the fast path without a restart")
+    }
 }

@@ -396,7 +396,7 @@ fn without_a_daemon_the_host_is_still_checked() {
         &findings(None, &fresh),
         "daemon-not-running",
         Severity::Problem,
-        &["none has run here before", "weave init", "weave join"],
+        &["the host is in no cluster", "weave init", "weave join"],
     );
     let all = HostFacts {
         last_error: Some("FATA: it hurts".to_owned()),
