@@ -129,6 +129,8 @@ impl Cluster<'_> {
 
 /// Checks that `doctor` has nothing to say. Where weave isn't installed, nothing may be left of it.
 fn check_host(machine: &Machine<'_>) -> Result<()> {
+    let needs_reload = machine.sh("systemctl show --value --property=NeedDaemonReload docker")?;
+    ensure!(needs_reload == "no\n", "systemctl warns that units have changed");
     if machine.sh("test ! -e /usr/bin/weave-ctl").is_ok() {
         let traces = machine.sh("traces")?;
         ensure!(traces.is_empty(), "weave has left:\n{traces}");

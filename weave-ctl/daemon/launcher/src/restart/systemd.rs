@@ -129,8 +129,10 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, verb: Verb) -
         replace_private(&drop_in(STANDBY), standby_options(&program, paths).as_bytes())?;
         // `weave logs` would take the file of an earlier daemon for the log of this one.
         let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
-        systemctl_or_fail(&["daemon-reload"])?;
-        if !restarts {
+        if restarts {
+            systemctl_or_fail(&["daemon-reload"])?;
+        } else {
+            // `enable` reloads systemd. With `--no-reload`, systemctl would warn about every unit of the host until the next reload.
             systemctl_or_fail(&["enable", SERVICE])?;
             keep_standby();
         }
@@ -255,7 +257,7 @@ pub(crate) fn failure(lines: usize) -> (Option<u8>, String) {
 pub(super) fn keep_standby() {
     if is_available() {
         // The unit may be missing or masked.
-        let _ = systemctl(&["enable", "--no-reload", SOCKET]);
+        let _ = systemctl(&["enable", SOCKET]);
     }
 }
 
@@ -270,7 +272,7 @@ pub(super) fn stop_standby() {
         }
     }
     // The units may be missing.
-    let _ = systemctl(&["disable", "--no-reload", SOCKET]);
+    let _ = systemctl(&["disable", SOCKET]);
     remove_files(&[STANDBY, SOCKET]);
 }
 
