@@ -107,13 +107,7 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     } else {
         super::restart::end_standby(&paths.run_dir);
     }
-    let recorded = PluginRecord::read(&paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
-    for socket in recorded.into_iter().chain(stop::plugin_sockets(env)) {
-        // Sockets on which systemd or the standby process listens are theirs.
-        if !is_in_use(&socket) {
-            warn_on_error(remove(&socket));
-        }
-    }
+    remove_plugin_sockets(env);
     // The lock prevents a launch during the removal.
     let lock = Lock::acquire(&paths.run_dir).map_err(Failure::error)?;
     warn_on_error(disconnect_members(&report.networks).await);
@@ -121,6 +115,16 @@ pub async fn reset(settings: &Settings, env: &Env) -> Outcome {
     warn_on_error(saved::forget(paths));
     drop(lock);
     Ok(())
+}
+
+/// Removes the sockets of Docker's plugins, except those on which systemd or the standby process listens.
+pub(super) fn remove_plugin_sockets(env: &Env) {
+    let recorded = PluginRecord::read(&env.paths.run_dir).map_or_else(Vec::new, |record| record.sockets);
+    for socket in recorded.into_iter().chain(stop::plugin_sockets(env)) {
+        if !is_in_use(&socket) {
+            warn_on_error(remove(&socket));
+        }
+    }
 }
 
 /// Deletes the interfaces on named networks. Those of Docker's plugin would otherwise be reconnected at the next launch,

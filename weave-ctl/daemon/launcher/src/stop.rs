@@ -118,6 +118,7 @@ pub async fn stop(purpose: Purpose<'_>, env: &Env) -> Outcome {
     }
     if purpose == Purpose::Uninstall {
         restart::end_standby(&env.paths.run_dir);
+        super::reset::remove_plugin_sockets(env);
     }
     if !ended {
         note(wording(
