@@ -59,7 +59,8 @@ pub(super) async fn admit(
                 return Ok(described);
             }
             let has_rate = start.container.has_rate();
-            if !has_rate && !has_rules {
+            // Docker may be starting a sandbox too, as at boot. Its rules would close each port without labels.
+            if !has_rate && !has_rules && !start.known.has_sandbox().await {
                 return Ok(described);
             }
             let labelled = label(&start).await;
