@@ -832,3 +832,18 @@ fn recorded_weave_net_messages_are_understood() {
     let nicknames: Vec<&str> = allocator.peers.nicknames.values().map(String::as_str).collect();
     assert_eq!(nicknames, ["host9", "host1", "host2", "host3"]);
 }
+
+#[test]
+fn addresses_that_no_container_needs_leave_half_of_a_subnet_free() {
+    let subnet = "10.2.0.0/27";
+    let mut net = Net::new(subnet, 1, &[InitMode::default(), InitMode::default()]);
+    let mut used = 0;
+    for host in 0..2 {
+        net.allocate(host, "first", subnet).unwrap();
+        let all = (1..31).map(|last| cidr(&format!("10.2.0.{last}/27")));
+        used += 1 + all
+            .filter(|one| net.allocators[host].take_free(*one).unwrap())
+            .count();
+    }
+    assert_eq!(used, 16);
+}

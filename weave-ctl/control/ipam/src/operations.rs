@@ -347,7 +347,7 @@ impl Allocator {
         Some(IpamError::Quota(subnet, self.config.nickname.clone()))
     }
 
-    /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space, and returns whether it was.
+    /// Assigns an address to [`ANONYMOUS`] if it is free in this peer's space, and its subnet has plenty. Returns whether it did.
     ///
     /// # Errors
     /// [`IpamError::NotSaved`] in read-only mode.
@@ -355,12 +355,24 @@ impl Allocator {
         if self.lifecycle.read_only {
             return Err(IpamError::NotSaved);
         }
-        let is_taken = !self.is_paused() && self.manages(cidr.addr) && self.space.claim(cidr.addr).is_ok();
+        let is_taken = !self.is_paused()
+            && self.manages(cidr.addr)
+            && self.has_plenty(cidr.range())
+            && self.space.claim(cidr.addr).is_ok();
         if is_taken {
             self.record(ANONYMOUS, OwnerKind::Other, cidr);
             self.finish();
         }
         Ok(is_taken)
+    }
+
+    /// Returns whether this peer would use at most half of its share of a subnet with one more address. Addresses that no
+    /// container needs therefore never fill a subnet.
+    fn has_plenty(&self, subnet: Range) -> bool {
+        let parts = self.ring.ranges().filter(|(part, _)| part.overlaps(subnet));
+        let owners = BTreeSet::from_iter(parts.map(|(_, entry)| entry.peer));
+        let share = subnet.size() / owners.len().max(1) as u32;
+        self.space.count_used(subnet) < share / 2
     }
 
     fn record(&mut self, id: &str, kind: OwnerKind, cidr: Cidr) {

@@ -66,7 +66,7 @@ pub enum Request {
         owner: String,
         addr: Option<Address>,
     },
-    /// Takes an address for no owner, if it is free in this host's space: [`Reply::Flag`].
+    /// Takes an address for no owner, if it is free in this host's space and its subnet has plenty: [`Reply::Flag`].
     TakeFree(Cidr),
     /// Keeps an address from other containers for a time after its release, unless no other one is free.
     Spare(Address, Duration),

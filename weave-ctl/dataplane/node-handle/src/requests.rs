@@ -220,7 +220,7 @@ impl NodeHandle {
         .await
     }
 
-    /// Takes an address for no owner. Returns whether it was free in this host's space.
+    /// Takes an address for no owner, if it is free in this host's space and its subnet has plenty. Returns whether it did.
     ///
     /// # Errors
     /// If allocation is disabled, or the disk fails.
