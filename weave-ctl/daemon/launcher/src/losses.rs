@@ -19,6 +19,7 @@ use crate::{Env, Failure, Outcome, note, stop};
 
 /// Time limit for the names of containers, as the daemon may hang.
 const TIMEOUT: Duration = Duration::from_secs(3);
+const RECOVER: &str = "NOTE: this host is the only admin. To replace it, run 'weave recover' with the recovery key on another host.";
 const FREE_ADDRESSES: &str = "NOTE: if this host had peers and won't return, run 'weave rmpeer' for it on one of them to free its addresses.";
 /// weave keeps no list of projects, and one that is down has no containers by which to find it.
 const UNDO_COMPOSE: &str = "NOTE: a Compose project can't start without weave after 'weave compose setup'. \
@@ -102,13 +103,16 @@ pub(super) fn advice(env: &Env, remains: Remains) -> Vec<String> {
     if !weave_client::presence::has_data(&env.paths) {
         return Vec::new();
     }
-    let about_cluster = match host_key::load(&saved::directories(&env.paths, None)) {
-        _ if remains == Remains::Nothing => None,
-        Ok(None) => (remains == Remains::KeyAndAddresses).then(|| FREE_ADDRESSES.to_owned()),
-        Ok(Some(credentials)) => key_to_revoke(&credentials).map(|key| advise_revocation(&key)),
-        Err(_) => Some(advise_revocation("HOST")),
-    };
-    let mut notes = Vec::from_iter(about_cluster);
+    let mut notes = Vec::new();
+    match host_key::load(&saved::directories(&env.paths, None)) {
+        _ if remains == Remains::Nothing => {}
+        Ok(None) => notes.extend((remains == Remains::KeyAndAddresses).then(|| FREE_ADDRESSES.to_owned())),
+        Ok(Some(credentials)) => {
+            notes.extend(leaves_no_admin(&credentials).then(|| RECOVER.to_owned()));
+            notes.extend(key_to_revoke(&credentials).map(|key| advise_revocation(&key)));
+        }
+        Err(_) => notes.push(advise_revocation("HOST")),
+    }
     if may_have_docker(env) {
         notes.push(UNDO_COMPOSE.to_owned());
     }
@@ -138,6 +142,13 @@ fn key_to_revoke(credentials: &Credentials) -> Option<String> {
     (!is_ephemeral && !is_alone).then(|| credentials.key.public().to_string())
 }
 
+/// Returns whether other members depend on this host as their only admin.
+fn leaves_no_admin(credentials: &Credentials) -> bool {
+    let is_admin = credentials.own().is_some_and(|own| own.role == Role::Admin);
+    let others = roles_of_others(credentials).unwrap_or_default();
+    is_admin && !others.is_empty() && !others.contains(&Role::Admin)
+}
+
 /// Returns the role of each other member; `None` if this host isn't one.
 fn roles_of_others(credentials: &Credentials) -> Option<Vec<Role>> {
     let own = credentials.own().filter(|own| own.is_member())?;
@@ -161,7 +172,7 @@ fn membership(credentials: &Credentials) -> Option<&'static str> {
     let others = roles_of_others(credentials)?;
     Some(if others.is_empty() {
         "the whole cluster and its policies: this is its only host, and its only admin"
-    } else if credentials.own()?.role == Role::Admin && !others.contains(&Role::Admin) {
+    } else if leaves_no_admin(credentials) {
         "the only admin: nobody can invite, revoke or change policies until a member runs 'weave recover' with the recovery key"
     } else {
         "this host's key: it can return only with 'weave join' and a new token"
