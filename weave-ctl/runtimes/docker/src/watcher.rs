@@ -2,7 +2,6 @@
 //! the network plugin, those for which a container waits in `/w/w`, and those that `weave attach` has asked for.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,7 +11,7 @@ use weave_api_types::Notice;
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Slot, Wanted, qualify};
 use weave_linux::container::{Container, may_configure_network, may_use_raw_sockets};
 use weave_linux::omissions::Function;
-use weave_linux::{NetError, Netlink, Netns, container_guard, own_address, plugin_pair, underlay};
+use weave_linux::{NetError, Netns, container_guard, own_address, plugin_pair};
 use weave_names::containers::{self, Asker};
 use weave_node::{ContainerLife, RequestError};
 
@@ -487,7 +486,7 @@ impl Watcher {
         }
         let mut notice = rules_notice(&found, !ours.is_empty(), is_cut_off);
         for endpoint in found.endpoints.iter().filter(|one| !is_cut_off && !is_ours(one)) {
-            if self.has_lost_interface(&opened, endpoint).await {
+            if self.has_lost_interface(endpoint).await {
                 notice = Some(Notice::InterfaceLost(found.name.clone()));
             }
         }
@@ -537,16 +536,14 @@ impl Watcher {
         result
     }
 
-    /// Returns whether Docker lists a container on a weave network, although it lacks its address there.
-    async fn has_lost_interface(&self, opened: &Container, endpoint: &NetworkEndpoint) -> bool {
-        if self.finisher.networks.contains(&endpoint.network_id)
-            && let Some(Ok(address)) = endpoint.address.as_deref().map(str::parse::<IpAddr>)
-            && let Ok(nl) = Netlink::open(&opened.ns).await
-            && let Ok(present) = underlay::addresses(&nl).await
-        {
-            return present.iter().all(|(_, ip)| *ip != address);
+    /// Returns whether an endpoint is on a weave network, and its port is gone.
+    async fn has_lost_interface(&self, endpoint: &NetworkEndpoint) -> bool {
+        // An endpoint has no ID until Docker has created it.
+        if endpoint.id.is_empty() || !self.finisher.networks.contains(&endpoint.network_id) {
+            return false;
         }
-        false
+        let port = plugin_pair::port(&endpoint.id);
+        matches!(self.endpoints.netlink().find_link(&port).await, Ok(None))
     }
 
     async fn verify_engine(&self, found: &DockerContainer, port: &str) {
