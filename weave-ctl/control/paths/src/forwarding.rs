@@ -308,7 +308,9 @@ impl Forwarding {
             .tries_fast_path
             .iter()
             .filter(|name| view.overlays.get(name) == Some(&Overlay::Sleeve));
+        // Without a route, sleeve carries nothing.
         let on_sleeve: BTreeMap<u32, &PeerName> = on_sleeve
+            .filter(|name| view.routes.contains_key(name))
             .filter_map(|name| Some((view.short_id_of(name)?, name)))
             .collect();
         for (id, retained) in &mut self.retained {

@@ -399,3 +399,24 @@ fn tunnels_tell_peers_at_one_address_apart_and_outlast_the_daemon() {
     assert_eq!(after.peers, before.peers);
     assert_eq!(after.senders[&ipv4_mapped([172, 31, 0, 2])].mark, DECRYPTED_MARK);
 }
+
+/// The mesh routes over a new connection only after both ends have gossiped it, which takes seconds on a busy host.
+#[test]
+fn a_retained_next_hop_gives_way_to_sleeve_only_once_there_is_a_route() {
+    let inherited = fast_path(2).next_hop(ShortId::new(102).unwrap());
+    let mut forwarding = Forwarding::adopt(at(0), [(102, inherited)].into());
+    let mut view = view();
+    view.overlays.insert(name(2), Overlay::Sleeve);
+    let routes = std::mem::take(&mut view.routes);
+    for seconds in 0..10 {
+        assert_eq!(
+            forwarding.update(at(seconds), &view).peers[&102],
+            inherited,
+            "after {seconds} s"
+        );
+    }
+    view.routes = routes;
+    forwarding.update(at(10), &view);
+    let hop = forwarding.update(at(12), &view).peers[&102];
+    assert_eq!(hop.flags, NextHop::USABLE | NextHop::SLEEVE);
+}
