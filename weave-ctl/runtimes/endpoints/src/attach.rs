@@ -598,7 +598,13 @@ impl Attaching {
                     // Docker has set the interface up in its own way.
                     request.interface.multicast_filter = false;
                     request.multicast_route = false;
-                    attach(nl, &request, |port| state.admit(record, port).map_ok(drop)).await?;
+                    match attach(nl, &request, |port| state.admit(record, port).map_ok(drop)).await {
+                        // The pair exists, so Docker has taken its end out of the container.
+                        Err(Error::Net(NetError::VethPair { .. })) => {
+                            return Err(NetError::NotAttached.into());
+                        }
+                        attached => attached?,
+                    }
                 }
                 notes.extend(state.enforce(record).await?);
                 plugin_pair::set_up(ns, port, settings.ipv6).await?;
