@@ -17,12 +17,18 @@ use crate::test::Tier;
 /// Files that get the results of a run and the date of the release, and so must not void those results.
 const WRITTEN_AFTERWARDS: [&str; 2] = ["docs/stability.md", "CHANGELOG.md"];
 
-/// Directories whose code only runs tests.
-const TEST_RUNNERS: [&str; 4] = [
+/// Prefixes of the paths whose code only runs tests.
+const TEST_RUNNERS: [&str; 10] = [
     "xtask/lab/",
-    "xtask/src/qualify/",
+    "xtask/src/build-kubernetes.sh",
+    "xtask/src/fuzz.rs",
+    "xtask/src/qualify",
+    "xtask/src/setup_kubernetes.rs",
     "xtask/src/test/",
-    "xtask/src/vm/",
+    "xtask/src/vm/disk.sh",
+    "xtask/src/vm/init.sh",
+    "xtask/src/vm/machine.rs",
+    "xtask/src/vm/servers.rs",
 ];
 
 /// Result of a stage that has run to its end.
@@ -124,7 +130,7 @@ impl Report {
 fn is_code_of_release(path: &str) -> bool {
     let is_document = path.starts_with("docs/") || path.ends_with(".md");
     let is_test = path.split('/').any(|name| name == "tests");
-    let runs_tests = TEST_RUNNERS.iter().any(|directory| path.starts_with(directory));
+    let runs_tests = TEST_RUNNERS.iter().any(|prefix| path.starts_with(prefix));
     !(is_document || is_test || runs_tests)
 }
 
@@ -158,6 +164,7 @@ mod tests {
             "weave-ebpf/src/main.rs",
             "contrib/systemd/weave.service",
             "xtask/src/dist/mod.rs",
+            "xtask/src/vm/debian.rs",
         ] {
             assert!(is_code_of_release(path), "{path}");
         }
