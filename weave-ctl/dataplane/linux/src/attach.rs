@@ -108,13 +108,7 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
                 guest: guest.link(&request.interface.name).await?,
             },
         };
-        let range = if ipv6::is_mtu_sufficient(request.interface.mtu) {
-            ipv6::range_of(&bridge)
-        } else {
-            None
-        };
-        let addrs = ipv6::complete(range, &request.addrs);
-        configure(nl, &guest, request, &addrs, &pair, created, admit).await
+        configure(nl, &guest, request, &bridge, &pair, created, admit).await
     };
     let result = configured.await;
     if result.is_err()
@@ -123,6 +117,26 @@ pub async fn attach<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     {
         // The first error is reported; an error of the cleanup is ignored.
         let _ = nl.delete(&link).await;
+    }
+    result
+}
+
+/// Works like [`attach`] on a pair that a container runtime owns, and so creates none.
+///
+/// # Errors
+/// [`NetError::NotAttached`] if the container doesn't have its end, or loses it meanwhile. Otherwise as [`attach`].
+pub async fn reconfigure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
+    nl: &Netlink,
+    request: &AttachRequest<'_>,
+    admit: impl FnOnce(Link) -> F,
+) -> Result<(), E> {
+    let bridge = bridge::find(nl, request.bridge).await?;
+    let guest = Netlink::open(request.ns).await?;
+    let found = Pair::find(nl, &guest, request.port).await?;
+    let pair = found.ok_or(NetError::NotAttached)?;
+    let result = configure(nl, &guest, request, &bridge, &pair, false, admit).await;
+    if result.is_err() && Pair::find(nl, &guest, request.port).await?.is_none() {
+        return Err(NetError::NotAttached.into());
     }
     result
 }
@@ -169,11 +183,13 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     nl: &Netlink,
     guest: &Netlink,
     request: &AttachRequest<'_>,
-    addrs: &[IpNetwork],
+    bridge: &Link,
     Pair { host, guest: link }: &Pair,
     created: bool,
     admit: impl FnOnce(Link) -> F,
 ) -> Result<(), E> {
+    let range = ipv6::range_of(bridge).filter(|_| ipv6::is_mtu_sufficient(request.interface.mtu));
+    let addrs = &ipv6::complete(range, &request.addrs);
     if created {
         // The host end needs no IPv6. Its address and routes would make each further interface slower to add.
         let path = |(name, value)| (format!("net/ipv6/conf/{}/{name}", host.name), value);

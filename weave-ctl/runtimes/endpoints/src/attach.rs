@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tracing::Instrument as _;
 use utoipa::ToSchema;
 use weave_api_types::v1::schema;
-use weave_linux::attach::{AttachRequest, attach};
+use weave_linux::attach::{AttachRequest, attach, reconfigure};
 use weave_linux::link::{Link, check_name};
 use weave_linux::marks::Mark;
 use weave_linux::routes::Route;
@@ -598,13 +598,7 @@ impl Attaching {
                     // Docker has set the interface up in its own way.
                     request.interface.multicast_filter = false;
                     request.multicast_route = false;
-                    match attach(nl, &request, |port| state.admit(record, port).map_ok(drop)).await {
-                        // The pair exists, so Docker has taken its end out of the container.
-                        Err(Error::Net(NetError::VethPair { .. })) => {
-                            return Err(NetError::NotAttached.into());
-                        }
-                        attached => attached?,
-                    }
+                    reconfigure(nl, &request, |port| state.admit(record, port).map_ok(drop)).await?;
                 }
                 notes.extend(state.enforce(record).await?);
                 plugin_pair::set_up(ns, port, settings.ipv6).await?;

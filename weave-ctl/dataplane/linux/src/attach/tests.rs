@@ -424,3 +424,26 @@ async fn containers_get_ipv6_addresses_derived_from_their_ipv4_addresses() {
 
     drop(holder);
 }
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_pair_that_its_runtime_takes_back_is_not_created_again() {
+    let nl = host().await;
+    let ns = new_netns();
+    attach(&nl, &request(&ns, "vethwepl1", &["10.32.0.1/12"]))
+        .await
+        .unwrap();
+    let request = request(&ns, "vethwepl1", &["10.32.0.2/12"]);
+    let take_back = |port| {
+        let nl = &nl;
+        async move { nl.delete(&port).await }
+    };
+    for moment in ["during the call", "before the call"] {
+        let result = reconfigure(&nl, &request, take_back).await;
+        assert!(
+            matches!(result, Err(NetError::NotAttached)),
+            "{moment}: {result:?}"
+        );
+    }
+    assert!(nl.find_link("vethwepl1").await.unwrap().is_none());
+}
