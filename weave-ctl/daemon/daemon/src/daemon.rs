@@ -100,6 +100,7 @@ impl Daemon {
             if let Some(deadline) = deadline.filter(|at| *at != timer.deadline()) {
                 timer.as_mut().reset(deadline);
             }
+            let mut heartbeats = Vec::new();
             tokio::select! {
                 reason = &mut stop, if self.exit.is_none() => self.stop(reason),
                 Some(input) = self.inbox.next() => {
@@ -115,11 +116,7 @@ impl Daemon {
                         self.on_connection(event);
                     }
                 }
-                heartbeats = self.paths.heartbeats() => {
-                    for heartbeat in heartbeats.context("cannot wait for heartbeats")? {
-                        self.handle(Input::Path(PathInput::Heartbeat(heartbeat)));
-                    }
-                }
+                arrived = self.paths.heartbeats() => heartbeats = arrived.context("cannot wait for heartbeats")?,
                 result = self.saver.saved() => {
                     self.check_disk();
                     self.handle(Input::Saved(result?));
@@ -129,7 +126,8 @@ impl Daemon {
             }
             // A busy runtime polls descriptors late, while sleeve's threads wake this task at once. If their probes overtook
             // those of the fast path, both ends would count the latter as lost.
-            for heartbeat in self.paths.take_heartbeats() {
+            heartbeats.extend(self.paths.take_heartbeats());
+            for heartbeat in heartbeats {
                 self.handle(Input::Path(PathInput::Heartbeat(heartbeat)));
             }
         }

@@ -325,6 +325,7 @@ fn heartbeat(uid: u64, len: usize) -> Vec<u8> {
     frame.resize(len, 0);
     frame
 }
+
 /// Returns whether BPF can remove an IPv4 header from an IPv6 packet, and the reverse. If not, the VXLAN device does that.
 fn can_decapsulate_other_version() -> bool {
     aya::util::KernelVersion::current().unwrap() >= aya::util::KernelVersion::new(6, 3, 0)

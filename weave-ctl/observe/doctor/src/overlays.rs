@@ -116,8 +116,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             .why("that is slower, and each lost packet delays all containers' traffic to the peer")
             .run(format!("allow UDP to the same ports as TCP: {}", list(&targets)))
             .run(format!(
-                "for the fast path, also allow UDP {}; neither change needs a restart",
-                view.report.router.port.wrapping_add(1)
+                "for the fast path, {}; neither change needs a restart",
+                allow_udp(report.router.port, over_tcp)
             )),
         );
     }

@@ -88,7 +88,7 @@ impl Plugin<Endpoints> {
         }
         let owners = self.backend.control().owners().await.map_err(Error::from)?;
         let owned = BTreeSet::from_iter(owners.iter().flat_map(|(_, all)| all).map(|cidr| cidr.addr));
-        members.retain(|_, member| self.networks.get(&member.network_id).is_some());
+        members.retain(|_, member| self.networks.contains(&member.network_id));
         let checks = Vec::from_iter(members.iter().map(|(id, member)| self.fault(id, member, &owned)));
         let faults = join_all(checks).await;
         for ((id, member), fault) in members.iter().zip(faults) {
