@@ -6,17 +6,12 @@
 pub mod audit;
 pub mod book;
 pub mod build;
-mod cnitool;
 mod cross;
 pub mod dist;
-mod docker;
 pub mod ebpf;
 pub mod fuzz;
 pub mod lint;
-mod previous;
-mod provisioning;
 pub mod qualify;
-mod schemathesis;
 pub mod setup;
 pub mod setup_kubernetes;
 pub mod shell;

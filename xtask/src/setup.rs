@@ -8,7 +8,6 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::setup_kubernetes::from_conda_forge;
 use crate::shell::{as_root, cargo, find, heading, is_root, output_of, remove_cargo_env, target};
-use crate::test::Tier;
 use crate::toolchain::{self, BPF_LINKER_VERSION, Compiler, INSTALL_PINNED, PINNED_RUSTC};
 
 /// Amount of output.
@@ -28,7 +27,7 @@ pub const PROGRAMS: [(&str, &str); 11] = [
     ("bpftool", "bpftool"),
     ("nft", "nftables"),
     ("iptables", "iptables"),
-    ("dig", "dnsutils"),
+    ("dig", "bind9-dnsutils"),
     ("tcpdump", "tcpdump"),
     ("sysctl", "procps"),
     ("nsenter", "util-linux"),
@@ -40,42 +39,6 @@ pub const DOCKER: [(&str, &str); 4] = [
     ("containerd", "containerd"),
     ("runc", "runc"),
     ("busybox", "busybox-static"),
-];
-/// Programs that the first tier needs for the tutorial and the guides.
-const FIRST_TIER: [(&str, &str); 5] = [
-    ("git", "git"),
-    ("/lib/systemd/systemd", "systemd"),
-    ("nginx", "nginx"),
-    ("caddy", "caddy"),
-    ("redis-server", "redis-server"),
-];
-/// Programs that single tests of the later tiers need.
-const LATER_TIERS: [(&str, &str); 15] = [
-    ("chromium", "chromium"),
-    ("firewalld", "firewalld"),
-    ("musl-gcc", "musl-tools"),
-    ("docker-compose", "docker-compose"),
-    ("keepalived", "keepalived"),
-    ("haproxy", "haproxy"),
-    ("podman", "podman"),
-    ("promtool", "prometheus"),
-    ("ssh-keygen", "openssh-client"),
-    (
-        "/usr/lib/python3/dist-packages/docker/__init__.py",
-        "python3-docker",
-    ),
-    ("/var/lib/dpkg/info/python3-venv.list", "python3-venv"),
-    ("go", "golang-go"),
-    (
-        "/usr/share/gocode/src/github.com/weaveworks/mesh/router.go",
-        "golang-github-weaveworks-mesh-dev",
-    ),
-    // The build of cnitool needs these two.
-    (
-        "/usr/share/gocode/src/github.com/containernetworking/cni/libcni/api.go",
-        "golang-github-appc-cni-dev",
-    ),
-    ("xz", "xz-utils"),
 ];
 /// Plugins of the CNI project, and the client for containerd's CRI.
 pub const CNI: [(&str, &str); 2] = [
@@ -144,28 +107,19 @@ pub fn run(detail: Detail) -> Result<()> {
     Ok(())
 }
 
-/// Mount point of the BPF file system for pinned programs and maps; systemd mounts it at boot.
-const BPF_ROOT: &str = "/sys/fs/bpf";
-
-/// Mounts the BPF file system if it is missing.
-fn mount_bpf_file_system() -> Result<()> {
-    let mounts = fs::read_to_string("/proc/mounts")?;
-    let mounted = |line: &str| line.split(' ').nth(1) == Some(BPF_ROOT);
-    if mounts.lines().any(mounted) {
-        return Ok(());
-    }
-    println!("  mounting the BPF file system");
-    let mut mount = as_root("mount")?;
-    mount.args(["-t", "bpf", "bpf", BPF_ROOT]);
-    crate::shell::run(&mut mount)
-}
-
 /// Installs missing programs, each given with the name of its package.
 pub fn need(programs: &[(&str, &str)]) -> Result<()> {
     match &missing(programs)[..] {
         [] => Ok(()),
         packages => install_packages(packages),
     }
+}
+
+/// Installs Docker's engine and client.
+pub fn need_docker() -> Result<()> {
+    need(&DOCKER)?;
+    // Before Debian 13 this package doesn't exist, and the engine's has the client.
+    need(&[("docker", "docker-cli")])
 }
 
 /// Returns an error that names the missing programs and the command to install them, unless all exist.
@@ -194,54 +148,6 @@ pub fn rust_component(component: &str, subcommand: &str) -> Result<()> {
     println!("  installing {component} through rustup");
     crate::shell::run(Command::new("rustup").args(["component", "add", component]))
         .with_context(|| format!("{component} is missing; install it: rustup component add {component}"))
-}
-
-/// Installs what the tests of a tier need. A program that cannot be installed is reported, and only its own tests lack it.
-pub fn for_tests(tier: Tier) -> Result<()> {
-    // Stages of `.ci/run` overlap, and would write the same files.
-    fs::create_dir_all(target())?;
-    let lock = fs::File::create(target().join("setup.lock"))?;
-    lock.lock()?;
-    need(&PROGRAMS)?;
-    let mut programs = [&DOCKER[..], &CNI, &FIRST_TIER].concat();
-    let mut steps: Vec<fn() -> Result<()>> = vec![mount_bpf_file_system, crate::docker::install_compose];
-    if tier > Tier::First {
-        programs.extend(LATER_TIERS);
-        steps.push(crate::cnitool::build);
-        steps.push(crate::provisioning::download);
-    }
-    if tier == Tier::Third {
-        steps.push(crate::schemathesis::install);
-        steps.push(install_traefik);
-    }
-    install_test_packages(&programs);
-    for step in steps {
-        if let Err(error) = step() {
-            println!("  left out: {error:#}");
-        }
-    }
-    crate::docker::unpack_engine()
-}
-
-/// Debian has no package for Traefik.
-fn install_traefik() -> Result<()> {
-    let directory = target().join("tools/traefik");
-    if directory.join("bin/traefik").exists() {
-        return Ok(());
-    }
-    from_conda_forge(&directory, &["traefik=3"])
-}
-
-fn install_test_packages(programs: &[(&str, &str)]) {
-    let packages = missing(programs);
-    if packages.is_empty() || install_packages(&packages).is_ok() {
-        return;
-    }
-    for package in packages {
-        if let Err(error) = install_packages(&[package]) {
-            println!("  left out: {error:#}");
-        }
-    }
 }
 
 fn install_packages(packages: &[&str]) -> Result<()> {

@@ -21,7 +21,7 @@ pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()>
     if !built {
         setup::need(&[("busybox", "busybox-static")])?;
         if docker {
-            setup::need(&setup::DOCKER)?;
+            setup::need_docker()?;
         }
         if kubernetes {
             setup::run(setup::Detail::Changes)?;

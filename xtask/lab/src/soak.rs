@@ -69,7 +69,7 @@ pub fn run(args: &Args) -> Result<()> {
     let wanted = |part| args.only.is_none_or(|only| only == part);
     let needs_package = wanted(Part::Packaged) || wanted(Part::Steady);
     if needs_package && !args.hostile && !args.built {
-        crate::setup::for_tests(xtask::test::Tier::First)?;
+        xtask::test::tools::install(xtask::test::Tier::First)?;
         // This program makes the package.
         xtask::build::program("xtask")?;
     }

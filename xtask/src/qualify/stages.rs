@@ -1,7 +1,7 @@
 //! The stages of `.ci/run` and `cargo xtask qualify`, in the order in which they run.
 
-use crate::docker::ENGINE_VARIABLE;
 use crate::test::Tier;
+use crate::test::tools::docker::ENGINE_VARIABLE;
 
 // Docker engines, by the Debian suites that have them.
 const DOCKER_20: (&str, &str) = (ENGINE_VARIABLE, "bookworm");

@@ -11,10 +11,10 @@ use super::group::{self, Group, SMOKE};
 use super::nextest::Build;
 use super::requirement::Requirement;
 use super::results::{Finished, Outcome};
-use super::{Results, Tier, selection, two_machines};
+use super::{Results, Tier, selection, tools, two_machines};
+use crate::build;
 use crate::shell::{root, target};
 use crate::vm::{Arch, Guest, Kernel, Machine, unpack_open_vswitch};
-use crate::{build, setup};
 
 /// Time limit of one test in an emulated machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20 * 60);
@@ -74,7 +74,7 @@ impl Run {
         // Runs on other kernels install the same programs, and write the same files.
         let preparation = fs::File::create(target().join("kernel-tests.lock"))?;
         preparation.lock()?;
-        setup::for_tests(Tier::Second)?;
+        tools::install(Tier::Second)?;
         let guest = Guest::prepare(kernel, arch)?;
         if name != Some(SMOKE) {
             unpack_open_vswitch()?;

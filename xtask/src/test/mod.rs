@@ -8,6 +8,7 @@ mod requirement;
 mod results;
 mod selection;
 mod tier;
+pub mod tools;
 mod two_machines;
 
 use std::collections::BTreeSet;
@@ -47,7 +48,7 @@ pub fn run(scope: Scope) -> Results {
             setup::nextest()
         });
         if has_root {
-            installation = Some(thread::spawn(move || setup::for_tests(tier)));
+            installation = Some(thread::spawn(move || tools::install(tier)));
         }
     }
     let built = results.stage("Build", |results| build_tests(results, scope));
@@ -146,7 +147,7 @@ fn run_tests(
     };
     let is_named = matches!(scope, Scope::Named(_));
     if is_named && !requirements.is_empty() {
-        setup::for_tests(tests.iter().map(Tier::of).max().unwrap_or(Tier::First))?;
+        tools::install(tests.iter().map(Tier::of).max().unwrap_or(Tier::First))?;
         for build in requirements.into_iter().filter_map(Requirement::build) {
             build()?;
         }

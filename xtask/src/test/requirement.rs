@@ -8,7 +8,7 @@ use std::fmt;
 
 use anyhow::{Context as _, Result};
 
-use crate::previous;
+use super::tools::{docker, previous, provisioning};
 use crate::shell::target;
 use crate::vm::{quote, servers};
 
@@ -135,8 +135,8 @@ impl Requirement {
             Self::Kubernetes => &built("kubernetes"),
             Self::Helm => &built("kubernetes/helm"),
             Self::Cnitool => &built("tools/cnitool"),
-            Self::Compose2 => &built(crate::docker::COMPOSE),
-            Self::ProvisioningTools => &built(crate::provisioning::ARCHIVE),
+            Self::Compose2 => &built(docker::COMPOSE),
+            Self::ProvisioningTools => &built(provisioning::ARCHIVE),
             Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
             Self::Traefik => &built("tools/traefik/bin/traefik"),
             Self::WholeMachines => &built(servers::DIRECTORY),
