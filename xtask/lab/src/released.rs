@@ -1,6 +1,7 @@
 //! Restart of an xtask command as a release build, for measurements: builds weave as it is released, and runs the
 //! same command again from weave's directory, which is where a lab looks for `weave-ctl`.
 
+use std::fs;
 use std::process::Command;
 
 use anyhow::Result;
@@ -32,9 +33,12 @@ pub fn build_and_rerun() -> Result<()> {
             .args(["build", "--workspace", "--bin=xtask-lab", "--locked"])
             .args(optimised),
     )?;
-    // The old file may still be running.
-    let _missing = std::fs::remove_file(&program);
-    std::fs::copy(target().join("debug/xtask-lab"), &program)?;
+    let built = target().join("debug/xtask-lab");
+    // Another run may be using the file, and starts its helpers from that path.
+    if fs::read(&program).ok() != Some(fs::read(&built)?) {
+        let _missing = fs::remove_file(&program);
+        fs::copy(built, &program)?;
+    }
     let mut released = Command::new(program);
     released.args(std::env::args().skip(1)).arg("--built");
     run(&mut released)
