@@ -36,8 +36,9 @@ pub fn build_and_rerun() -> Result<()> {
     let built = target().join("debug/xtask-lab");
     // Another run may be using the file, and starts its helpers from that path.
     if fs::read(&program).ok() != Some(fs::read(&built)?) {
-        let _missing = fs::remove_file(&program);
-        fs::copy(built, &program)?;
+        let partial = program.with_extension(std::process::id().to_string());
+        fs::copy(built, &partial)?;
+        fs::rename(partial, &program)?;
     }
     let mut released = Command::new(program);
     released.args(std::env::args().skip(1)).arg("--built");
