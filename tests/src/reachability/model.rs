@@ -187,7 +187,13 @@ impl Config {
         let may_send = self
             .container_at(source)
             .is_none_or(|sender| self.may_send(sender, to));
-        self.leave_docker_bridge(host, Some(source), to).only_if(may_send)
+        // Nothing vouches for the address of a sender with further sources (docs/reference/policy.md).
+        let is_unchecked = self.container_at(source).is_some_and(|sender| sender.may_float);
+        let has_rules = |target| !self.selected(target, Direction::Ingress).0.is_empty();
+        let needs_proof = self.container_at(*to.ip()).is_some_and(has_rules);
+        self.leave_docker_bridge(host, Some(source), to)
+            .only_if(may_send)
+            .promised_if(!(is_unchecked && needs_proof))
     }
 
     /// Follows a connection to an `eth0` on a bridge of Docker. `client` is as in [`Self::send_on`].
