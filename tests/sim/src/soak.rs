@@ -7,6 +7,10 @@ use anyhow::{Result, anyhow};
 use super::options::Options;
 use super::scenarios::run;
 
+/// Peers in every tenth cluster, which are too many for a full mesh. One run of `cargo xtask sim --peers 100` takes longer than
+/// the whole soak.
+const LARGE_CLUSTER: usize = 40;
+
 /// Simulates clusters for the given time, starting with the seed `first`. Every tenth cluster is larger. Returns a
 /// summary. The error contains the command that repeats the failed run; the reason is printed to stderr.
 ///
@@ -19,7 +23,7 @@ pub fn soak(time: Duration, first: u64) -> Result<String> {
         let options = match seed % 10 {
             0 => Options {
                 conn_limit: 30,
-                ..Options::new(seed, 100)
+                ..Options::new(seed, LARGE_CLUSTER)
             },
             _ => Options::small(seed),
         };
