@@ -188,7 +188,11 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     created: bool,
     admit: impl FnOnce(Link) -> F,
 ) -> Result<(), E> {
-    let range = ipv6::range_of(bridge).filter(|_| ipv6::is_mtu_sufficient(request.interface.mtu));
+    let range = if ipv6::is_mtu_sufficient(request.interface.mtu) {
+        ipv6::range_of(bridge)
+    } else {
+        None
+    };
     let addrs = &ipv6::complete(range, &request.addrs);
     if created {
         // The host end needs no IPv6. Its address and routes would make each further interface slower to add.
