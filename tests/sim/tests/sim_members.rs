@@ -1,16 +1,18 @@
 //! Limits of a member of a cluster with host keys.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use serde_json::json;
 use weave_membership::members::Members;
 use weave_names::authority::{Authority, Refusal};
-use weave_names::entry::{Id, NameScope};
+use weave_names::entry::{Id, NameScope, Tags};
+use weave_names::zone::{Answer, SharedZone};
 use weave_networks::Request;
 use weave_sim::{ClientRequest, Daemon, World, name};
 use weave_types::address::Cidr;
-use weave_types::network::{Holder, NetworkSpec};
+use weave_types::network::{Entry, Holder, NetworkSpec, Networks, State};
 
 fn create_network(world: &mut World<Daemon>) -> Cidr {
     let subnet = "10.40.1.0/24".parse().unwrap();
@@ -177,4 +179,43 @@ fn a_scope_is_narrowed_only_once_no_token_can_restore_it() {
     let withdraw = json!({"withdraw": token.to_string()});
     world.send_request(0, ClientRequest::Trust(withdraw.to_string()));
     assert!(narrow(&mut world));
+}
+
+#[test]
+fn replicas_on_a_host_with_a_scope_count_for_their_network_but_hide_no_project() {
+    let mut world = World::with_ephemeral_token(1, 0);
+    let scope = json!({"grant": {"host": "host1", "projects": ["wiki"]}});
+    world.send_request(0, ClientRequest::Trust(scope.to_string()));
+    world.run(2);
+    let members = Members::new(world.nodes[0].saved_credentials().unwrap());
+    assert!(members.get(name(1)).unwrap().has_scope());
+
+    let replica = |host: u8, project, network: &str, subnet: u8| Answer {
+        addr: Some(Ipv4Addr::new(10, 40, subnet, host + 1)),
+        ipv6: None,
+        origin: name(host.into()),
+        local: host == 0,
+        reachable: true,
+        scope: NameScope::of(project),
+        tags: Tags::of(&format!("#ns=#net={network},10.40.{subnet}.0/24")).unwrap(),
+    };
+    let own = replica(0, "store1", "back", 1);
+    let neighbour = replica(1, "wiki", "back", 1);
+    let impostor = replica(1, "wiki", "store1", 2);
+    let networks = [&own, &impostor].map(|answer| Entry {
+        network: answer.tags.network.as_deref().unwrap().clone(),
+        state: State::Active,
+        created: 0,
+        users: Vec::new(),
+        local: BTreeSet::new(),
+    });
+    let zone = SharedZone::default();
+    zone.write().members = Some(Arc::new(members));
+    zone.write().networks = Arc::new(Networks::new(None, None, networks.into()));
+    zone.write()
+        .set("db.weave.local.", vec![own.clone(), neighbour.clone(), impostor]);
+
+    let lookup = |name| zone.lookup(name, "weave.local.").unwrap();
+    assert_eq!(lookup("db.back.weave.local."), [own.clone(), neighbour]);
+    assert_eq!(lookup("db.store1.weave.local."), [own]);
 }

@@ -48,29 +48,14 @@ impl Config {
         first_found(FULL_NAME_ORDER.map(|network| self.named(asker, name, network, &[project])))
     }
 
-    /// Returns the addresses that an asker gets for `NAME.NETWORK.weave.local`.
-    fn resolve_on(&self, asker: Node, name: &str, network: &str) -> Answer {
-        let preferred = self.without_scoped_member(asker);
-        let configs = preferred.iter().chain([self]);
-        first_found(configs.map(|config| config.named(asker, name, network, &NAMESPACES)))
-    }
-
-    /// Returns the configuration without the member's containers, if the member has a scope and the asker is the other host.
-    fn without_scoped_member(&self, asker: Node) -> Option<Self> {
-        if asker != Node::Host(ADMIN) || self.scope.is_none() {
-            return None;
-        }
-        let mut own = self.clone();
-        own.scope = None;
-        own.containers.retain(|_, one| one.host != MEMBER);
-        Some(own)
-    }
-
     /// Returns the addresses that an asker in a namespace gets for a short name.
     fn resolve(&self, asker: Node, namespace: &str, name: &str) -> Answer {
         let without_project = self.named(asker, name, DEFAULT, &NAMESPACES[..1]);
         // Other hosts must write the names of a member with a scope in full.
-        if let Some(own) = self.without_scoped_member(asker) {
+        if asker == Node::Host(ADMIN) && self.scope.is_some() {
+            let mut own = self.clone();
+            own.scope = None;
+            own.containers.retain(|_, one| one.host != MEMBER);
             return own.resolve(asker, namespace, name);
         }
         if matches!(asker, Node::Host(_)) {
@@ -153,7 +138,7 @@ pub(super) fn compare(site: &Site) -> Result<usize> {
                 ));
             }
             for network in [NAMED, INTERNAL] {
-                let addresses = config.resolve_on(node, name, network);
+                let addresses = config.named(node, name, network, &NAMESPACES);
                 expected.push((format!("{name}.{network}.weave.local"), addresses));
             }
         }

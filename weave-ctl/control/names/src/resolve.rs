@@ -310,8 +310,10 @@ impl<'a> Search<'a> {
                 continue;
             }
             let is_on_network = |one: &Answer| zone.is_active(one) && names_network(suffix, one);
-            // Such a host chooses the names of its networks, so these come after those of projects.
-            if self.take(name, |one| is_on_network(one) && !is_limited(one))
+            // Such a host chooses the names of its networks. If only such hosts have the name there, a project comes first.
+            let mut entries = self.entries(name).iter();
+            let prefers_network = entries.any(|one| is_on_network(one) && !is_limited(one));
+            if prefers_network && self.take(name, is_on_network)
                 || self.take(name, |one| zone.is_active(one) && is_project(suffix, &one.scope))
                 || self.take(name, is_on_network)
             {
