@@ -120,6 +120,9 @@ impl Cluster<'_> {
             results.push(check_host(machine).context(machine.name));
             results.push(check_journal(machine).context(machine.name));
         }
+        if results.iter().any(Result::is_err) {
+            results.extend(self.machines.iter().map(Machine::save_journal));
+        }
         for error in results.into_iter().filter_map(Result::err) {
             eprintln!("FAILED: {error:#}");
             self.failures.push(format!("{title}: {error:#}"));

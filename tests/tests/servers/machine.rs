@@ -146,6 +146,13 @@ impl<'a> Machine<'a> {
         process::run(self.command("sh")?.args(["-ec", script]), SLOW_LIMIT)?.ok()
     }
 
+    /// Copies the journal to `target/servers/SUITE-NAME.log`, where it outlives the machine.
+    pub(super) fn save_journal(&self) -> Result<()> {
+        let journal = self.sh("journalctl --output=short-precise --no-hostname")?;
+        let file = prepared(&format!("{}-{}.log", self.suite, self.name));
+        Ok(fs::write(file, journal)?)
+    }
+
     /// Copies the files of `from` that match a pattern into a directory of the machine.
     pub(super) fn upload(&self, from: &Path, pattern: &str, to: &str) -> Result<()> {
         let script = format!(
