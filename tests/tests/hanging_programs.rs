@@ -67,6 +67,28 @@ fn a_failed_installation_of_firewall_rules_is_retried() -> Result<()> {
     })
 }
 
+/// strace holds one system call of a repair: the removal of the old device's pinned link.
+#[test]
+#[ignore = "needs root"]
+fn the_daemon_works_while_the_kernel_is_slow() {
+    Plan::mesh(1).test("slow-kernel", |lab| {
+        let host = lab.host(1)?;
+        host.launch(&[])?;
+        let script =
+            "exec strace -f -p $(cat $WEAVE_RUN_DIR/weave.lock) -e trace=/unlink -e inject=/unlink:delay_enter=600s";
+        // Whether a blocked task stops the others depends on the thread that runs it.
+        for _ in 0..8 {
+            let strace = host.spawn(&["sh", "-c", script])?;
+            wait_for("the repair to block", LIMIT, || {
+                host.sh("ip link delete vxlan-6784 || true")?;
+                Ok(strace.printed()?.contains("/links/vxlan").then_some(()))
+            })?;
+            host.weave(&["forget", "127.0.0.9"])?.ok()?;
+        }
+        Ok(())
+    });
+}
+
 /// The multicast filter is the last step before the interface comes up, so a hanging `nft` stops the attachment there.
 #[test]
 #[ignore = "needs root"]

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | the caller's loop, through [`PathDriver`] | nothing | heartbeats, sleeve's tables |
 //! | samplers | nothing | tell the node of traffic on the fast path and on sleeve |
-//! | worker | netlink, BPF | devices, ports, routes, tunnels, maps |
+//! | worker, on its own thread | netlink, BPF | devices, ports, routes, tunnels, maps |
 //! | firewall | `nft`, `iptables`, `firewall-cmd` | rules |
 //! | multicast | netlink, namespaces | finds the groups of the containers |
 //! | policy | all of these | rules of network policy |
@@ -25,6 +25,7 @@ mod isolation;
 mod lease;
 mod multicast;
 mod overlays;
+mod own_thread;
 pub mod policy;
 mod ports;
 mod repairs;

@@ -149,7 +149,7 @@ impl Overlays {
     /// Loads programs for the ports of containers, unless the fast path has them. This is tried once.
     pub(crate) fn load_port_programs(&mut self, config: &Config) {
         if self.programs().is_none() && self.standalone.is_none() {
-            self.standalone = Some(tokio::task::block_in_place(|| load_without_forwarding(config)));
+            self.standalone = Some(load_without_forwarding(config));
         }
     }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::Context as _;
-use tokio::sync::mpsc;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 use weave_linux::firewall::mesh_ports;
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
@@ -30,7 +30,9 @@ use crate::overlays::Overlays;
 use crate::policy::Kernel;
 use crate::ports::Ports;
 use crate::worker::{Command, Worker};
-use crate::{Config, HostHandle, PathDriver, RepairLog, TrafficRules};
+use crate::{Config, HostHandle, PathDriver, RepairLog, TrafficRules, own_thread};
+
+const WORKER_PANICKED: &str = "the task for the host has panicked";
 
 /// Host whose firewall keeps containers and users away from the mesh ports, which may be opened now.
 pub struct Guarded {
@@ -53,7 +55,7 @@ pub struct Prepared {
 /// Tasks of the host.
 pub struct Running {
     handle: HostHandle,
-    worker: JoinHandle<anyhow::Result<()>>,
+    worker: oneshot::Receiver<anyhow::Result<()>>,
     others: JoinSet<()>,
 }
 
@@ -278,7 +280,7 @@ impl Prepared {
     /// node's clock; `dns` is told the addresses of the host; `on_deleted` gets the name of each port that is deleted.
     ///
     /// # Errors
-    /// Fails if the kernel's notifications cannot be received.
+    /// Fails if the kernel's notifications cannot be received, or a thread cannot be started.
     pub async fn run(
         self,
         started: Instant,
@@ -304,7 +306,7 @@ impl Prepared {
         if host.config.ipv6.is_some() && host.config.traffic.dns.is_some() {
             others.spawn(crate::dns::watch_ipv6_addresses(Arc::clone(host)));
         }
-        let worker = tokio::spawn(worker.run(watcher, self.commands));
+        let worker = own_thread::spawn("reconciler", worker.run(watcher, self.commands))?;
         let running = Running {
             handle: self.handle,
             worker,
@@ -320,7 +322,7 @@ impl Running {
         match (&mut self.worker).await {
             Ok(Ok(())) => anyhow::anyhow!("the task for the host has ended"),
             Ok(Err(error)) => error,
-            Err(error) => error.into(),
+            Err(_) => anyhow::anyhow!(WORKER_PANICKED),
         }
     }
 
@@ -332,6 +334,6 @@ impl Running {
     pub async fn stop(mut self, keeps_traffic: bool) -> anyhow::Result<()> {
         self.others.shutdown().await;
         self.handle.0.send(Command::Stop(keeps_traffic));
-        self.worker.await?
+        self.worker.await.context(WORKER_PANICKED)?
     }
 }

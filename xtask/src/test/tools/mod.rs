@@ -24,13 +24,14 @@ const FIRST_TIER: [(&str, &str); 5] = [
     ("redis-server", "redis-server"),
 ];
 /// Programs that single tests of the later tiers need.
-const LATER_TIERS: [(&str, &str); 15] = [
+const LATER_TIERS: [(&str, &str); 16] = [
     ("chromium", "chromium"),
     ("firewalld", "firewalld"),
     ("musl-gcc", "musl-tools"),
     ("docker-compose", "docker-compose"),
     ("keepalived", "keepalived"),
     ("haproxy", "haproxy"),
+    ("strace", "strace"),
     ("podman", "podman"),
     ("promtool", "prometheus"),
     ("ssh-keygen", "openssh-client"),
