@@ -146,10 +146,10 @@ impl<'a> Machine<'a> {
         process::run(self.command("sh")?.args(["-ec", script]), SLOW_LIMIT)?.ok()
     }
 
-    /// Copies the journal to `target/servers/SUITE-NAME.log`, where it outlives the machine.
+    /// Copies the journal to `target/journal-SUITE-NAME.log`. The next stage would delete it from `target/servers`.
     pub(super) fn save_journal(&self) -> Result<()> {
         let journal = self.sh("journalctl --output=short-precise --no-hostname")?;
-        let file = prepared(&format!("{}-{}.log", self.suite, self.name));
+        let file = target_dir().join(format!("journal-{}-{}.log", self.suite, self.name));
         Ok(fs::write(file, journal)?)
     }
 

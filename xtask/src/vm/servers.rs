@@ -5,7 +5,6 @@
 //! | `bookworm/`, `trixie/` | what `disk.sh` leaves |
 //! | `1/`, `2/` | the .deb of the working tree as it is released, in two revisions |
 //! | `qemu` | a script that runs qemu |
-//! | `*.log` | the journals of the machines, after a failure |
 
 use std::ffi::OsStr;
 use std::fs;
