@@ -392,6 +392,16 @@ pub(crate) fn selected_programs() -> Result<Option<PathBuf>> {
     Ok(Some(programs))
 }
 
+/// Returns the client from the package of the selected engine, or the installed client if that package has none.
+///
+/// # Errors
+/// If `cargo xtask test` has not unpacked the engine.
+pub fn matching_client() -> Result<PathBuf> {
+    let packaged = selected_programs()?.map(|programs| programs.join("../bin/docker"));
+    let packaged = packaged.filter(|client| client.exists());
+    Ok(packaged.unwrap_or_else(|| PathBuf::from("docker")))
+}
+
 /// Returns the path of Compose 2.
 ///
 /// # Errors

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::engine::Engine;
+use weave_tests::engine::{Engine, matching_client};
 use weave_tests::lab::{Container, Host, Plan};
 use weave_tests::packets::{self, Sender, TAG};
 use weave_tests::process::{LIMIT, wait_for};
@@ -150,9 +150,11 @@ fn a_chosen_mac_address_disturbs_no_other_network() {
         let two = Engine::start(lab.host(2)?)?;
         one.launch(&[POOL])?;
         two.launch(&[POOL, &one.host().address().to_string()])?;
+        // A newer client refuses `--mac-address` with an engine before API 1.44.
+        let docker = matching_client()?.display().to_string();
         let run = |engine: &Engine<'_>, name: &str, options: &str| {
             engine.sh(&format!(
-                "docker run -d --name {name} --stop-timeout 0 {options} box sleep 9999"
+                "'{docker}' run -d --name {name} --stop-timeout 0 {options} box sleep 9999"
             ))
         };
         let mac_of = |engine: &Engine<'_>, name: &str| {
