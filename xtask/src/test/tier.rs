@@ -57,6 +57,9 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     // So are Ansible and cloud-init, and these guides take minutes. Other tests run the commands in them.
     ("documents::guides::a_cluster_with_ansible", Tier::Third),
     ("documents::guides::autoscaling_with_cloud_init", Tier::Third),
+    // Each keeps a Kubernetes cluster busy for minutes.
+    ("kubernetes::rollouts", Tier::Third),
+    ("kubernetes::nodes::addresses_of_removed_nodes_are_given_out_again", Tier::Third),
     // These need a further build of weave.
     ("e2e::servers", Tier::Third),
     ("e2e::rolling_upgrade", Tier::Third),
