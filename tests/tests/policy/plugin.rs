@@ -1,8 +1,10 @@
 //! Containers of Docker's plugin, which is not told whose interface it makes.
 
+use std::fs;
+
 use anyhow::{Result, ensure};
 use serde_json::json;
-use weave_tests::engine::Engine;
+use weave_tests::engine::{self, Engine, GATEWAY};
 use weave_tests::lab::Plan;
 use weave_tests::policy::{App, apply, network_policy};
 use weave_tests::process::{LIMIT, wait_for};
@@ -53,5 +55,48 @@ fn plugin_containers_have_their_rules_from_the_first_packet() {
         engine.stop_dockerd()?;
         engine.start_dockerd()?;
         check_run(&engine, 1)
+    });
+}
+
+/// Runtime that reports the start of the container in the file `slow` only when that file is gone. Meanwhile the
+/// container runs, but Docker doesn't describe it.
+const SLOW_RUNTIME: &str = r#"#!/bin/sh
+"$0.real" "$@" || exit
+while echo "$*" | grep -qsf "${0%/*}/slow"; do sleep 0.1; done
+"#;
+
+#[test]
+#[ignore = "needs root"]
+fn the_first_rules_of_a_host_dont_cut_off_a_starting_container() {
+    Plan::mesh(1).trusted().test("pol-first", |lab| {
+        let engine = Engine::start(lab.host(1)?)?;
+        engine.launch(&[])?;
+        let server = App::attach(engine.host(), "server")?.ip;
+        let files = engine::directory(engine.host())?;
+        fs::copy(files.join("runtime"), files.join("runtime.real"))?;
+        fs::write(files.join("runtime"), SLOW_RUNTIME)?;
+        let shared = files.join("shared");
+        let read = |name: &str| {
+            wait_for(name, LIMIT, || {
+                let text = fs::read_to_string(shared.join(name));
+                Ok(text.ok().filter(|text| !text.is_empty()))
+            })
+        };
+
+        let id = engine.sh(&format!(
+            "docker create --name job --net weave -v {}:/shared -w /shared box sh -c '
+             echo >started; until [ -e go ]; do sleep 0.1; done
+             ping -c1 -W10 {server} && ping -c1 -W10 {GATEWAY}; echo $? >status'",
+            shared.display()
+        ))?;
+        fs::write(files.join("slow"), format!("start {}", id.trim()))?;
+        engine.sh("docker start job >/dev/null 2>&1 &")?;
+        read("started")?;
+        engine.sh("docker run -d --net weave --cap-drop NET_RAW -l weave.egress= box sleep 9999")?;
+        fs::write(shared.join("go"), "")?;
+        let status = read("status")?;
+        fs::remove_file(files.join("slow"))?;
+        ensure!(status.trim() == "0", "a first packet was lost");
+        Ok(())
     });
 }

@@ -25,7 +25,7 @@ enum Sandboxes {
     Unknown,
 }
 
-/// Labels the port of an endpoint that joins a container of the engine at `docker`, if any rule or limit may apply to it.
+/// Labels the port of an endpoint that joins a container of the engine at `docker`.
 /// Returns the container, if it can be found.
 ///
 /// # Errors
@@ -58,13 +58,11 @@ pub(super) async fn admit(
                 confine(start, starts).await.map_err(unconfined)?;
                 return Ok(described);
             }
-            let has_rate = start.container.has_rate();
-            // Docker may be starting a sandbox too, as at boot. Its rules would close each port without labels.
-            if !has_rate && !has_rules && !start.known.has_sandbox().await {
-                return Ok(described);
-            }
+            // The host may get its first policy or sandbox at any moment, which closes each port without labels.
             let labelled = label(&start).await;
-            if has_rate && let Err(error) = &labelled {
+            if start.container.has_rate()
+                && let Err(error) = &labelled
+            {
                 return Err(Refusal::Unlimited(format!("{error:#}")));
             }
             if !has_rules {
