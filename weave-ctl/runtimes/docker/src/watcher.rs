@@ -518,9 +518,15 @@ impl Watcher {
                 result = result.and(described.map_err(UpdateError::from));
             }
         }
+        // An exit explains any failure, and Docker reports it only after a while.
+        let has_exited = || matches!(found.open(id), Err(NetError::Died(_)));
+        if result.is_err() && has_exited() {
+            return Ok(());
+        }
         if may_finish
             && let Err(error) =
                 gateway_bridge::confine(self.endpoints.netlink(), &self.docker, &found.id, &opened.ns).await
+            && !has_exited()
         {
             tracing::warn!(%error, "cannot confine a container on docker_gwbridge, trying again later");
             // Neither a silent engine nor the end of the container closes the port.
