@@ -1,6 +1,6 @@
 //! The task that owns the kernel's side of the data path. It waits for netlink and BPF, but for no other program.
 //!
-//! It has a thread of its own, because a system call can take seconds: the kernel verifies a BPF program at its first use,
+//! The task has a thread of its own, because a system call can take seconds: the kernel verifies a BPF program at its first use,
 //! loads modules for the first IPsec state, and may reset a network card for XDP.
 
 use std::collections::{BTreeMap, BTreeSet};
