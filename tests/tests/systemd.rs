@@ -326,10 +326,14 @@ fn check_launch_command(systemd: &Systemd<'_>, container: &str) -> Result<()> {
     ensure!(launched.stdout.trim() == pid, "{launched} but {pid}");
     systemd.systemctl(&["is-enabled", "weave"])?;
 
-    // Only root can read the saved options, and the password appears in no property, command line or environment.
-    let mode = systemd.run(&["stat", "--format", "%a", OPTIONS])?.ok()?;
-    ensure!(mode.trim() == "600", "{mode}");
+    // systemd warns about files that are private, executable or writable for all.
+    let find = "find /etc/systemd/system/weave*.d -type f ! -perm 644";
+    let files = systemd.run(&["sh", "-c", find])?.ok()?;
+    ensure!(files.is_empty(), "these have the wrong mode: {files}");
+
+    // The password appears in no unit file, property, command line or environment.
     for shown in [
+        systemd.systemctl(&["cat", "weave", "weave-standby"])?,
         systemd.systemctl(&["show", "weave"])?,
         systemd
             .run(&[

@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::io::{self, IsTerminal as _};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -11,7 +10,7 @@ use weave_client::systemctl::{
     SERVICE, is_available, is_restarting, property, property_of, systemctl, systemctl_command,
 };
 use weave_docker::tls::CERT_PATH_VARIABLE;
-use weave_types::file::replace_private;
+use weave_types::file::replace_durably;
 use weave_types::paths::absolute;
 
 use super::{AtBoot, DETACHED};
@@ -125,8 +124,8 @@ pub(crate) fn start(words: &[String], launch: &str, paths: &Paths, verb: Verb) -
         if !installed {
             write_units()?;
         }
-        replace_private(&drop_in(SERVICE), text.as_bytes())?;
-        replace_private(&drop_in(STANDBY), standby_options(&program, paths).as_bytes())?;
+        write_unit_file(&drop_in(SERVICE), &text)?;
+        write_unit_file(&drop_in(STANDBY), &standby_options(&program, paths))?;
         // `weave logs` would take the file of an earlier daemon for the log of this one.
         let _ = fs::rename(paths.log(), paths.log().with_extension("log.old"));
         if restarts {
@@ -150,11 +149,18 @@ fn write_units() -> io::Result<()> {
         let path = Path::new(UNIT_DIR).join(unit);
         // Any other file is the administrator's.
         if !path.exists() || is_generated(unit) {
-            replace_private(&path, format!("{HEADER}{template}").as_bytes())?;
-            fs::set_permissions(path, fs::Permissions::from_mode(0o644))?;
+            write_unit_file(&path, &format!("{HEADER}{template}"))?;
         }
     }
     Ok(())
+}
+
+/// Writes a unit or a drop-in. systemd shows its settings to all users, and warns about a file that they can't read.
+fn write_unit_file(path: &Path, text: &str) -> io::Result<()> {
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all(directory)?;
+    }
+    replace_durably(path, text.as_bytes(), 0o644)
 }
 
 /// Drop-in that gives the standby process the daemon's program and directories.
