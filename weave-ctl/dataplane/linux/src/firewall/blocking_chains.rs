@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use serde_json::Value;
 
-use super::{Traffic, mesh_ports, nft};
+use super::{Traffic, firewalld, mesh_ports, nft};
 use crate::gateway::{self, Use};
 use crate::{NetError, Netlink, expose, ipv6};
 use weave_types::address::IpNetwork;
@@ -257,11 +257,21 @@ impl<'a> Ruleset<'a> {
 
     /// Returns the firewalld zone of an interface.
     fn zone(&self, interface: &str) -> Option<&str> {
-        let rules = self.rules.get(&["inet", "firewalld", "filter_FORWARD_ZONES"])?;
-        let names_it = |part: &Value| part["match"]["right"] == interface;
-        let rule = rules.iter().find(|rule| rule.iter().any(names_it))?;
-        let target = rule.iter().find_map(|part| part["goto"]["target"].as_str())?;
-        target.strip_prefix("filter_FWD_")
+        let rules_of = |chain| self.rules.get(&["inet", "firewalld", chain]);
+        let rules = firewalld::ZONE_CHAINS.into_iter().find_map(rules_of)?;
+        let comes_from_it = |part: &Value| {
+            let condition = &part["match"];
+            condition["left"]["meta"]["key"] == "iifname" && condition["right"] == interface
+        };
+        rules
+            .iter()
+            .filter(|rule| rule.iter().any(comes_from_it))
+            .filter_map(|rule| {
+                let verdict = rule.last()?;
+                let target = verdict.get("goto").or(verdict.get("jump"))?["target"].as_str()?;
+                target.strip_prefix("filter_FWD_")
+            })
+            .find(|name| !name.starts_with("policy_"))
     }
 
     /// Evaluates a chain for a packet; `None` if no rule decides. `depth`: number of nested jumps still allowed.

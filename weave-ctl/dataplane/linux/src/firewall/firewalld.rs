@@ -16,9 +16,9 @@ const ZONE: &str = "weave";
 const POLICY: &str = "weave-exposed";
 /// Built-in zone that accepts all traffic.
 const TRUSTED: &str = "trusted";
-/// Chain in which firewalld selects the zone by interface. With its iptables back end this chain does not exist, and
-/// the rules of [`super::iptables`] are sufficient.
-const ZONE_CHAIN: &str = "filter_FORWARD_ZONES";
+/// Chain in which firewalld selects the zone by interface: before version 2, and since. With its iptables back end
+/// neither exists, and the rules of [`super::iptables`] are sufficient.
+pub(super) const ZONE_CHAINS: [&str; 2] = ["filter_FORWARD_ZONES", "filter_FORWARD_POLICIES"];
 const PERMANENT: &str = "--permanent";
 
 /// Adds the bridge to a zone that accepts all traffic, if firewalld runs and the bridge is in no zone. Returns whether
@@ -89,7 +89,12 @@ pub(crate) async fn remove_bridge(ns: &Netns, bridge: &str) -> Result<(), NetErr
 }
 
 async fn zone_rules(ns: &Netns) -> Option<String> {
-    nft::list(ns, "inet", "firewalld", Some(ZONE_CHAIN)).await
+    for chain in ZONE_CHAINS {
+        if let Some(rules) = nft::list(ns, "inet", "firewalld", Some(chain)).await {
+            return Some(rules);
+        }
+    }
+    None
 }
 
 /// Adds the zone and the policy of weave to the permanent configuration, which takes effect with the next reload.
@@ -139,9 +144,29 @@ async fn has_no_pending_changes(ns: &Netns) -> bool {
 /// Returns the lines of a zone list that do not depend on interfaces.
 fn settings(listed: &str) -> impl Iterator<Item = &str> {
     let lines = listed.lines().filter(|line| !line.starts_with("  interfaces:"));
-    lines.map(|line| line.trim_end_matches(" (active)"))
+    lines.map(|line| {
+        let states = [" (active)", " (default)", " (default, active)"];
+        let name = states.into_iter().find_map(|state| line.strip_suffix(state));
+        name.unwrap_or(line)
+    })
 }
 
 async fn command(ns: &Netns, args: &[&str]) -> Result<String, NetError> {
     nft::run_program(ns, "firewall-cmd", args, String::new()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_of_a_zone_is_no_pending_change() {
+        for (running, permanent) in [
+            ("public (active)\n  interfaces: eth0", "public\n  interfaces: "),
+            ("public (default, active)", "public (default)"),
+        ] {
+            assert!(settings(running).eq(settings(permanent)), "{running}");
+        }
+        assert!(settings("public\n  ports: 80/tcp").ne(settings("public\n  ports: ")));
+    }
 }

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+use serde_json::json;
+
 use super::*;
 use crate::testing::{ip, new_host};
 
@@ -194,5 +196,29 @@ async fn check_routed(family: &str, exposed: &str, setting: &'static str, cases:
             nft::run_program(ns, "nft", &[args], String::new()).await.unwrap();
         }
         assert_eq!(find(&nl, &traffic).await, [], "{rules}");
+    }
+}
+
+#[test]
+fn the_zone_of_an_interface_is_found_with_firewalld_1_and_2() {
+    for (chain, verb) in [
+        ("filter_FORWARD_ZONES", "goto"),
+        ("filter_FORWARD_POLICIES", "jump"),
+    ] {
+        let rules = [
+            ("oifname", "filter_FWD_public"),
+            ("iifname", "filter_FWD_policy_weave-exposed"),
+            ("iifname", "filter_FWD_work"),
+        ];
+        let rules = rules.map(|(key, target)| {
+            json!({"rule": {"family": "inet", "table": "firewalld", "chain": chain, "expr": [
+                {"match": {"op": "==", "left": {"meta": {"key": key}}, "right": "weave"}},
+                {verb: {"target": target}},
+            ]}})
+        });
+        let listed = json!({"nftables": rules});
+        let ruleset = Ruleset::read(&listed);
+        assert_eq!(ruleset.zone("weave"), Some("work"), "{chain}");
+        assert_eq!(ruleset.zone("eth0"), None, "{chain}");
     }
 }
