@@ -520,9 +520,6 @@ impl Watcher {
         }
         // An exit explains any failure, and Docker reports it only after a while.
         let has_exited = || matches!(found.open(id), Err(NetError::Died(_)));
-        if result.is_err() && has_exited() {
-            return Ok(());
-        }
         if may_finish
             && let Err(error) =
                 gateway_bridge::confine(self.endpoints.netlink(), &self.docker, &found.id, &opened.ns).await
@@ -535,6 +532,9 @@ impl Watcher {
                 crate::notices::set(&gateway_port, Some(Notice::NotAttached(text)));
             }
             self.failed.lock().await.insert(id.clone());
+        }
+        if result.is_err() && has_exited() {
+            return Ok(());
         }
         if may_finish && let Some(port) = ours.first() {
             self.verify_engine(&found, port).await;
