@@ -18,7 +18,7 @@ use crate::test::Tier;
 const WRITTEN_AFTERWARDS: [&str; 2] = ["docs/stability.md", "CHANGELOG.md"];
 
 /// Prefixes of the paths whose code only runs tests.
-const TEST_RUNNERS: [&str; 10] = [
+const TEST_RUNNERS: [&str; 11] = [
     "xtask/lab/",
     "xtask/src/build-kubernetes.sh",
     "xtask/src/fuzz.rs",
@@ -26,6 +26,7 @@ const TEST_RUNNERS: [&str; 10] = [
     "xtask/src/setup_kubernetes.rs",
     "xtask/src/test/",
     "xtask/src/vm/disk.sh",
+    "xtask/src/vm/guest.rs",
     "xtask/src/vm/init.sh",
     "xtask/src/vm/machine.rs",
     "xtask/src/vm/servers.rs",

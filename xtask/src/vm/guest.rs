@@ -9,6 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 
+use super::arch::{Arch, write_name};
 use super::debian::{Archive, KEYRING, host_release};
 use crate::setup;
 use crate::shell::{find, output_of, run, target};
@@ -59,41 +60,7 @@ impl Kernel {
     }
 }
 
-/// Processor architecture, by Debian's name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Arch {
-    Amd64,
-    Arm64,
-}
-
-impl Arch {
-    /// Architecture of this host.
-    pub const HOST: Self = if cfg!(target_arch = "aarch64") {
-        Self::Arm64
-    } else {
-        Self::Amd64
-    };
-
-    /// Returns the name that compilers and qemu use.
-    pub fn processor(self) -> &'static str {
-        match self {
-            Self::Amd64 => "x86_64",
-            Self::Arm64 => "aarch64",
-        }
-    }
-}
-
-fn write_name(value: &impl ValueEnum, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    f.write_str(value.to_possible_value().ok_or(fmt::Error)?.get_name())
-}
-
 impl fmt::Display for Kernel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_name(self, f)
-    }
-}
-
-impl fmt::Display for Arch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_name(self, f)
     }
@@ -197,8 +164,11 @@ pub(super) fn qemu(arch: Arch) -> Result<Command> {
     let mut command = Command::new(directory.join("usr/bin").join(program));
     command.env("QEMU_MODULE_DIR", libraries.join("qemu"));
     command.env("LD_LIBRARY_PATH", libraries);
-    for firmware in ["usr/share/qemu", "usr/share/seabios"] {
-        command.arg("-L").arg(directory.join(firmware));
+    // Dependencies that this host has installed were not unpacked.
+    for root in [directory.as_path(), Path::new("/")] {
+        for firmware in ["usr/share/qemu", "usr/share/seabios"] {
+            command.arg("-L").arg(root.join(firmware));
+        }
     }
     Ok(command)
 }

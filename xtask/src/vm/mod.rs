@@ -1,6 +1,7 @@
 //! Virtual machines with Debian's kernels (docs/reference/kernels.md). A machine sees the files of this host, and keeps its own
 //! changes in memory. Downloads are unpacked below `target/kernels`; no kernel is installed.
 
+mod arch;
 mod debian;
 mod guest;
 mod machine;
@@ -10,8 +11,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 
+pub use arch::Arch;
 pub use debian::{Archive, host_release};
-pub use guest::{Arch, Guest, Kernel, unpack_open_vswitch};
+pub use guest::{Guest, Kernel, unpack_open_vswitch};
 pub use machine::{Machine, NANOSECONDS_PER_INSTRUCTION, quote};
 
 /// Time limit of the commands of `cargo xtask vm`.
