@@ -24,7 +24,7 @@ const FIRST_TIER: [(&str, &str); 5] = [
     ("redis-server", "redis-server"),
 ];
 /// Programs that single tests of the later tiers need.
-const LATER_TIERS: [(&str, &str); 16] = [
+const LATER_TIERS: [(&str, &str); 17] = [
     ("chromium", "chromium"),
     ("firewalld", "firewalld"),
     ("musl-gcc", "musl-tools"),
@@ -32,6 +32,8 @@ const LATER_TIERS: [(&str, &str); 16] = [
     ("keepalived", "keepalived"),
     ("haproxy", "haproxy"),
     ("strace", "strace"),
+    // This brings libdevmapper, which the unpacked Docker 20.10 needs.
+    ("dmsetup", "dmsetup"),
     ("podman", "podman"),
     ("promtool", "prometheus"),
     ("ssh-keygen", "openssh-client"),
