@@ -126,7 +126,7 @@ impl Allocator {
         };
         let logged = previous.is_some_and(|c| c.is_confirmed() && c.text == conflict.text);
         if conflict.is_confirmed() && !logged {
-            warn!(%peer, error = %conflict.text, remedy = %conflict.remedy(), "ring conflict");
+            warn!(peer = %self.full_name(peer), error = %conflict.text, remedy = %conflict.remedy(), "ring conflict");
         }
         if self.conflicts.rings.len() >= MAX_CONFLICTS {
             self.conflicts.rings.remove(0);

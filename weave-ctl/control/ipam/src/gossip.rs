@@ -176,7 +176,7 @@ impl Allocator {
             let count = skipped.messages;
             let from = out
                 .neighbour()
-                .map_or_else(|| "an unknown peer".to_owned(), |n| n.name.to_string());
+                .map_or_else(|| "an unknown peer".to_owned(), |n| self.full_name(n.name));
             warn!(peer = %from, count, error = %why, "skipping bad IPAM gossip");
         }
     }

@@ -159,7 +159,7 @@ impl Allocator {
         let id = id.to_owned();
         self.orphans.requests.remove(&addr);
         warn!(
-            %cidr, container = %id, peer = %owner,
+            %cidr, container = %id, peer = %self.full_name(owner),
             "a container needs another address: another peer now owns and uses it"
         );
         self.owned.remove(&id, addr);

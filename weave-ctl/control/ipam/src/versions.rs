@@ -124,7 +124,7 @@ impl Reconcile for Allocator {
         let (entries, nicknames) = match decode(payload) {
             Ok(decoded) => decoded,
             Err(error) => {
-                tracing::warn!(%error, peer = %from, "ignoring invalid ring entries");
+                tracing::warn!(%error, peer = %self.full_name(from), "ignoring invalid ring entries");
                 return Some(BTreeSet::new());
             }
         };

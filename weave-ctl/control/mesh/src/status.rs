@@ -73,6 +73,12 @@ impl Mesh {
         self.peers.get(name)
     }
 
+    /// Formats a peer for the log, as `name(nickname)`.
+    #[must_use]
+    pub fn full_name(&self, name: PeerName) -> String {
+        self.peers.full_name(name)
+    }
+
     /// Next hop of data frames towards a peer; `None` without a route, and for the local peer.
     #[must_use]
     pub fn unicast_next_hop(&self, to: PeerName) -> Option<PeerName> {

@@ -373,7 +373,7 @@ impl Peer {
             self.overlay_since = cx.now();
             // A peer that leaves the topology loses its fast path a moment before its session.
             if cx.mesh.peer(self.name).is_some() {
-                self.log_overlay_change(cx.now(), cx.host, before.overlay);
+                self.log_overlay_change(cx, before.overlay);
             }
         }
 

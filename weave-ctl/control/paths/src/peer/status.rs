@@ -11,7 +11,7 @@ use super::selection::is_too_narrow;
 use super::tunnels::Tunnels;
 use crate::esp::Encapsulation;
 use crate::forwarding::Overlay;
-use crate::host::Host;
+use crate::host::{Context, Host};
 use crate::prober::{Path, PathId};
 use crate::sleeve::SLEEVE;
 use crate::{FASTDP, PathStatus, StackBypass};
@@ -210,17 +210,16 @@ impl Peer {
         self.prober.iter().filter_map(entry).collect()
     }
 
-    pub(super) fn log_overlay_change(&self, now: Now, host: &Host, before: Option<Overlay>) {
-        let _span = tracing::info_span!("path", peer = %self.name).entered();
+    pub(super) fn log_overlay_change(&self, cx: &Context<'_>, before: Option<Overlay>) {
+        let _span = tracing::info_span!("path", peer = %cx.mesh.full_name(self.name)).entered();
+        let reason = || self.fallback(cx.now(), cx.host);
         match (before, self.adjacency.overlay) {
             (_, None) => {}
             (_, Some(Overlay::Fastdp)) => tracing::info!("fastdp is in use"),
             (Some(Overlay::Fastdp), Some(Overlay::Sleeve)) => {
-                tracing::warn!(error = %self.fallback(now, host), "frames go by sleeve, because fastdp is not in use");
+                tracing::warn!(error = %reason(), "frames go by sleeve, because fastdp is not in use");
             }
-            (_, Some(Overlay::Sleeve)) => {
-                tracing::info!(reason = %self.fallback(now, host), "sleeve is in use")
-            }
+            (_, Some(Overlay::Sleeve)) => tracing::info!(reason = %reason(), "sleeve is in use"),
         }
     }
 }

@@ -313,7 +313,7 @@ impl Adapter {
             }),
             Action::Established => self.out.push(PathOutput::Established(conn)),
             Action::Changed => {
-                neighbour.log_overlay_change(now);
+                neighbour.log_overlay_change(now, mesh);
                 self.is_changed = true;
             }
             Action::Close => {

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use weave_common::OVERHEAD;
+use weave_mesh::core::Mesh;
 use weave_types::Now;
 use weave_types::connection::{ConnectionError, ErrorKind};
 use weave_types::fallback::Fallback;
@@ -327,13 +328,13 @@ impl Neighbour {
     }
 
     /// Logs the overlay in use if it has changed.
-    pub(crate) fn log_overlay_change(&mut self, now: Now) {
+    pub(crate) fn log_overlay_change(&mut self, now: Now, mesh: &Mesh) {
         let active = self.switch.overlay();
         if active == self.logged {
             return;
         }
         self.since = now;
-        let _span = tracing::info_span!("path", peer = %self.remote).entered();
+        let _span = tracing::info_span!("path", peer = %mesh.full_name(self.remote)).entered();
         let before = std::mem::replace(&mut self.logged, active);
         let reason = self.reason().unwrap_or(Fallback::Unknown);
         match (before, active) {
