@@ -27,8 +27,8 @@ const SERVERS: [Server; 3] = [
 const NEW_WARNINGS: &str = r#"
     read_new() { journalctl --quiet --output=cat --unit='weave.service' --unit=weave-standby.service --unit=weave-plugin.socket "$@"; }
     read_new --cursor-file=/root/all.cursor | sed -n '/blocked by Weave NPC/d; /^\(WARN\|ERRO\|FATA\)\|panicked/p'
-    # On Debian 12, journalctl fails if it finds nothing. A real error prints a message.
-    read_new --cursor-file=/root/warnings.cursor --priority=warning 2>&1 || true
+    # The line above has judged weave's own warnings.
+    read_new --cursor-file=/root/warnings.cursor --priority=warning 2>&1 | sed '/^\(WARN\|ERRO\)/d'
     # systemd assigns its warnings about files to no unit.
     journalctl --quiet --output=cat --cursor-file=/root/systemd.cursor --priority=warning _PID=1 | sed -n '/\/weave/p'
     sync /root/*.cursor 2>/dev/null || true"#;

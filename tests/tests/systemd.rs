@@ -451,6 +451,21 @@ fn the_service_resumes_a_member_and_opens_no_cluster() {
     });
 }
 
+#[test]
+#[ignore = "needs root"]
+fn the_journal_knows_which_lines_are_warnings() {
+    Plan::mesh(1).test("priority", |lab: &Lab| {
+        let systemd = Systemd::boot(lab.host(1)?)?;
+        systemd.sh("weave-ctl init && ip link set weave down")?;
+        wait_for("a warning about the repair", LIMIT, || {
+            let warnings = systemd.sh("journalctl --output=cat --unit=weave --priority=warning")?;
+            ensure!(!warnings.contains("INFO: "), "{warnings}");
+            let has_warning = warnings.lines().any(|line| line.starts_with("WARN: "));
+            Ok(has_warning.then_some(()))
+        })
+    });
+}
+
 /// Programs that the daemon runs, directly or indirectly. Each must work within the restrictions of the service. The
 /// last one allocates memory in the way that some versions of Python's FFI library do for callbacks.
 const PROGRAMS: [&str; 7] = [

@@ -29,6 +29,8 @@ const MAX_LENGTH: usize = 2048;
 /// Formatter that suppresses frequent lines, so that they do not fill the disk. Debug lines are never suppressed.
 struct LineFormatter {
     format: LogFormat,
+    /// Whether each line begins with its priority, which the journal removes.
+    is_for_journal: bool,
     /// Directory in which the latest error is recorded.
     run_dir: Option<PathBuf>,
     limiter: Mutex<LogLimiter>,
@@ -75,11 +77,12 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let level = match *event.metadata().level() {
-            tracing::Level::ERROR => "ERRO",
-            tracing::Level::WARN => "WARN",
-            tracing::Level::INFO => "INFO",
-            tracing::Level::DEBUG | tracing::Level::TRACE => "DEBU",
+        // The priorities are those of sd-daemon(3). Debug lines keep the default, as a journal may discard lower ones.
+        let (level, priority) = match *event.metadata().level() {
+            tracing::Level::ERROR => ("ERRO", "<3>"),
+            tracing::Level::WARN => ("WARN", "<4>"),
+            tracing::Level::INFO => ("INFO", ""),
+            tracing::Level::DEBUG | tracing::Level::TRACE => ("DEBU", ""),
         };
         let mut fields = Fields::default();
         event.record(&mut fields);
@@ -105,6 +108,9 @@ where
             && let Some(run_dir) = &self.run_dir
         {
             crate::last_error::record(run_dir, &line);
+        }
+        if self.is_for_journal {
+            writer.write_str(priority)?;
         }
         match self.format {
             LogFormat::Text => writeln!(
@@ -182,6 +188,15 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for SpanFields {
     }
 }
 
+/// Child processes inherit `JOURNAL_STREAM` even if their output is redirected, so it names the stream: systemd.exec(5).
+fn is_stderr_the_journal() -> bool {
+    let Ok(stderr) = nix::sys::stat::fstat(io::stderr()) else {
+        return false;
+    };
+    let stream = format!("{}:{}", stderr.st_dev, stderr.st_ino);
+    std::env::var("JOURNAL_STREAM") == Ok(stream)
+}
+
 /// Starts logging to standard error. With `run_dir`, errors also go to [`crate::last_error`].
 pub(crate) fn init(level: LevelFilter, format: LogFormat, run_dir: Option<PathBuf>) {
     let subscriber = tracing_subscriber::fmt()
@@ -189,6 +204,7 @@ pub(crate) fn init(level: LevelFilter, format: LogFormat, run_dir: Option<PathBu
         .log_internal_errors(false)
         .event_format(LineFormatter {
             format,
+            is_for_journal: is_stderr_the_journal(),
             run_dir,
             limiter: Mutex::default(),
             budgets: Mutex::default(),
