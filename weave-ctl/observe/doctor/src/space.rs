@@ -12,7 +12,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(ipam) = &view.report.ipam {
         pending(ipam, &mut found);
-        free_space(ipam, &mut found);
+        free_space(view, ipam, &mut found);
         found.extend(quota(view, ipam));
     }
     found
@@ -67,7 +67,7 @@ fn default_subnet(ipam: &Ipam) -> Option<(u64, u64)> {
     Some((ipam.default_subnet_free?, subnet.host_range().size().into()))
 }
 
-fn free_space(ipam: &Ipam, found: &mut Vec<Finding>) {
+fn free_space(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     if ipam.withheld {
         return;
     }
@@ -77,7 +77,14 @@ fn free_space(ipam: &Ipam, found: &mut Vec<Finding>) {
         reachable_free(ipam)
     };
     let whole = whole.map(|free| (free, ipam.range_num_ips));
-    let is_low = |(free, total): &(u64, u64)| free.saturating_mul(10) < *total;
+    // These addresses are about to be taken over, and another finding reports them until then.
+    let unreachable = ipam.entries.iter().filter(|entry| !entry.is_known_peer);
+    let revoked = unreachable.filter(|entry| view.is_revoked(&entry.peer));
+    let returning: u64 = revoked.map(|entry| entry.size).sum();
+    let is_low = |&(free, total): &(u64, u64)| {
+        let soon_free = free.saturating_add(returning);
+        free == 0 || soon_free.saturating_mul(10) < total
+    };
     let subnet = default_subnet(ipam).filter(is_low);
     let Some((free, total)) = subnet.or(whole.filter(is_low)) else {
         return;

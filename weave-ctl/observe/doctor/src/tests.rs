@@ -877,6 +877,27 @@ fn nobody_is_asked_to_bring_back_a_revoked_or_ephemeral_host() {
 }
 
 #[test]
+fn addresses_of_a_revoked_host_count_as_free_unless_none_is_left() {
+    for (role, free, expected) in [
+        ("member", 50, Some(Code::SpaceNearlyExhausted)),
+        ("revoked", 50, None),
+        ("revoked", 0, Some(Code::SpaceExhausted)),
+    ] {
+        let two = json!({"NickName": "two", "Name": TWO, "Key": "", "Role": role, "Addresses": []});
+        let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [two]});
+        let changes = [
+            ("/IPAM/Entries/0/Free", json!(free)),
+            ("/IPAM/Entries/1/IsKnownPeer", json!(false)),
+            ("/IPAM/Entries/2/Free", json!(free)),
+            ("/Cluster", cluster),
+        ];
+        let mut codes = with(&changes, &host()).into_iter().map(|finding| finding.id);
+        let found = codes.find(|code| [Code::SpaceNearlyExhausted, Code::SpaceExhausted].contains(code));
+        assert_eq!(found, expected, "{role}, {free}");
+    }
+}
+
+#[test]
 fn an_absent_admin_is_reported_with_the_hosts_that_have_leases_from_it() {
     for (last_seen, is_reported) in [(0, false), (70, true)] {
         let admin = json!({"NickName": "two", "Name": TWO, "Key": "aa", "Role": "admin", "Addresses": [], "LastSeenSeconds": last_seen});
