@@ -100,12 +100,10 @@ pub(super) enum Remains {
 
 /// Returns the notes on what weave can't undo by itself. Call it while the host still has its data.
 pub(super) fn advice(env: &Env, remains: Remains) -> Vec<String> {
-    if !weave_client::presence::has_data(&env.paths) {
-        return Vec::new();
-    }
+    let has_data = weave_client::presence::has_data(&env.paths);
     let mut notes = Vec::new();
     match host_key::load(&saved::directories(&env.paths, None)) {
-        _ if remains == Remains::Nothing => {}
+        _ if !has_data || remains == Remains::Nothing => {}
         Ok(None) => notes.extend((remains == Remains::KeyAndAddresses).then(|| FREE_ADDRESSES.to_owned())),
         Ok(Some(credentials)) => {
             notes.extend(leaves_no_admin(&credentials).then(|| RECOVER.to_owned()));
