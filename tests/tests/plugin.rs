@@ -148,7 +148,13 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
         // After a reset, the host can start as a new one, even if containers still run.
         two.weave(&["reset"])?.ok()?;
         two.weave(&["init", "--no-restart"])?.ok()?;
-        two.host().attached("new").map(drop)
+        wait_for("the port of the running container", LIMIT, || {
+            two.host().sh("ip link show master weave | grep vethwl").map(Some)
+        })?;
+        two.host().attached("new")?;
+        let log = two.host().log();
+        ensure!(!log.contains("another program"), "{log}");
+        Ok(())
     });
 }
 

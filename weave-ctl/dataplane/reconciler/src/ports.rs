@@ -56,7 +56,7 @@ enum Condition {
     Normal,
     /// Down or wrongly set, since this time.
     Misconfigured(Now),
-    /// Set down by this daemon.
+    /// Set down by this daemon, or left without a bridge before its start.
     Closed,
 }
 
@@ -466,6 +466,14 @@ impl Ports {
             host.exposure.follow_lease(allowed.clone()).await?;
         }
         Ok(())
+    }
+
+    /// Takes over the ports that `weave reset` has left without a bridge. Connecting them then counts as no repair.
+    pub(crate) fn inherit(&mut self, links: &[Link]) {
+        let is_left = |link: &&Link| is_port(&link.name) && link.master.is_none();
+        for link in links.iter().filter(is_left) {
+            self.entry(link.index, &link.name).condition = Condition::Closed;
+        }
     }
 
     /// Puts ports back into the bridge and brings them up. Those that this daemon has never seen in the bridge are

@@ -623,6 +623,7 @@ impl Worker {
     async fn repair_devices(&mut self, now: Now, repairs: &mut Repairs) -> Result<(), NetError> {
         let host = &self.host;
         let overlays = &mut self.overlays;
+        let is_first_check = self.devices.bridge().is_none();
         let bridge = self.devices.repair_bridge(host, now, repairs).await?;
         let chosen = self.devices.choose_pairs(host, overlays, &bridge).await;
         // Only the ports of containers are many, and they have no XDP programs.
@@ -636,13 +637,16 @@ impl Worker {
         }
         overlays.repair_tap(host, &bridge, &links, repairs).await;
         self.esp.repair_device(&host.nl, overlays, &links, repairs).await;
+        if is_first_check {
+            self.ports.inherit(&links);
+        }
         self.ports
             .repair(host, overlays, now, &bridge, &links, repairs)
             .await;
         if let Some(at) = self.ports.next_deadline() {
             self.due.reconcile = self.due.reconcile.min(at);
         }
-        if !repairs.is_empty() {
+        if is_first_check || !repairs.is_empty() {
             links = host.nl.links().await?;
         }
         // The node takes the first scan of the ports for complete knowledge.
