@@ -81,10 +81,11 @@ pub(crate) struct Surroundings<'a> {
     pub(crate) delegations: Option<&'a Delegations>,
 }
 
-/// Returns the key of the member that a user means.
+/// Returns the key of the host that a user means: a member, or else a revoked host.
 ///
 /// A host chooses its nickname, and can announce another one than the roster has. So it can copy the name of a victim, or the
 /// beginning of its key. A text that fits several members in any way therefore means none.
+/// Nor does one that fits several revoked hosts, as each revocation has its own confirmations.
 fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
     if let Some(key) = text.parse().ok().filter(|key| roster.hosts().contains_key(key)) {
         return Ok(key);
@@ -96,27 +97,30 @@ fn find(roster: &Roster, mesh: &Mesh, text: &str) -> Result<PublicKey, String> {
     let fits = |(key, host): &(&PublicKey, &Host)| {
         is_in_roster(key, host) || mesh.peer(host.name).is_some_and(|peer| peer.nickname == text)
     };
-    let found = Vec::from_iter(roster.hosts().iter().filter(fits));
-    let members = Vec::from_iter(found.iter().filter(|(_, host)| host.role != Role::Revoked));
-    match (members.as_slice(), found.first()) {
-        ([(key, host)], _) if !is_in_roster(key, host) => Err(format!(
+    let fitting = roster.hosts().iter().filter(fits);
+    let (revoked, members): (Vec<_>, Vec<_>) = fitting.partition(|(_, host)| host.role == Role::Revoked);
+    let found = if members.is_empty() { revoked } else { members };
+    match found.as_slice() {
+        [(key, host)] if !is_in_roster(key, host) => Err(format!(
             "the host that calls itself {text} has joined as {}. Give that name, or its key: {key}",
             host.nickname
         )),
-        ([(key, _)], _) | ([], Some((key, _))) => Ok(**key),
-        ([], None) => Err(format!(
+        [(key, _)] => Ok(**key),
+        [] => Err(format!(
             "no host is called {text}: see 'weave hosts'. An ephemeral host that has left can return until its token is withdrawn"
         )),
         _ => {
-            let describe = |(key, host): &&(&PublicKey, &Host)| {
-                let state = if mesh.peer(host.name).is_some() {
+            let describe = |(key, host): &(&PublicKey, &Host)| {
+                let state = if host.role == Role::Revoked {
+                    "revoked"
+                } else if mesh.peer(host.name).is_some() {
                     "up"
                 } else {
                     "down"
                 };
                 format!("\n  {key}  joined as {}, {state}", host.nickname)
             };
-            let listed = String::from_iter(members.iter().map(describe));
+            let listed = String::from_iter(found.iter().map(describe));
             Err(format!(
                 "several hosts are called {text}. Give the whole key of one:{listed}"
             ))
@@ -487,6 +491,55 @@ mod tests {
 
     use super::*;
 
+    fn mesh_of(name: PeerName, nickname: &str) -> Mesh {
+        let config = Config {
+            name,
+            nickname: nickname.to_owned(),
+            uid: 1,
+            short_id: Default::default(),
+            port: 6783,
+            conn_limit: 0,
+            discovery: true,
+            seed: 1,
+        };
+        Mesh::new(config, Now::ZERO)
+    }
+
+    #[test]
+    fn a_name_that_several_revoked_hosts_had_means_no_host() {
+        let [recovery, admin, first, second] = [1, 2, 3, 4].map(|seed| SecretKey::from(Hex([seed; 32])));
+        let host = |number, nickname: &str| Applicant {
+            name: PeerName::from_u64(number).unwrap(),
+            nickname: nickname.to_owned(),
+        };
+        let add = |roster: Roster, statement: Statement| {
+            let line = recovery.sign(Purpose::Roster, &statement);
+            roster.with([line.as_str()].into_iter()).unwrap()
+        };
+        let admit =
+            |roster, key: &SecretKey| add(roster, Statement::admit_member(key.public(), host(3, "db")));
+        let revoke = |roster: Roster, key: &SecretKey| {
+            let revocation = roster.revocation(key.public(), BTreeSet::new(), |_| true);
+            add(roster, revocation)
+        };
+        let mesh = mesh_of(host(2, "admin").name, "admin");
+        let roster = Roster::create(&recovery, (admin.public(), host(2, "admin"))).unwrap();
+
+        let roster = revoke(admit(roster, &first), &first);
+        assert_eq!(find(&roster, &mesh, "db"), Ok(first.public()));
+        let roster = admit(roster, &second);
+        assert_eq!(find(&roster, &mesh, "db"), Ok(second.public()));
+        let roster = revoke(roster, &second);
+        let error = find(&roster, &mesh, "db").unwrap_err();
+        for key in [first.public(), second.public()] {
+            assert!(
+                error.contains(&format!("{key}  joined as db, revoked")),
+                "{error}"
+            );
+            assert_eq!(find(&roster, &mesh, &format!("{key:.16}")), Ok(key));
+        }
+    }
+
     #[test]
     fn a_name_that_another_host_has_copied_means_no_host() {
         let [recovery, victim, attacker] = [1, 2, 3].map(|seed| SecretKey::from(Hex([seed; 32])));
@@ -499,18 +552,8 @@ mod tests {
             let roster = Roster::create(&recovery, (victim.public(), host(victim_name, "db"))).unwrap();
             let admission = Statement::admit_member(attacker.public(), host(name, joined_as));
             let line = recovery.sign(Purpose::Roster, &admission);
-            let config = Config {
-                name,
-                nickname: announced.to_owned(),
-                uid: 1,
-                short_id: Default::default(),
-                port: 6783,
-                conn_limit: 0,
-                discovery: true,
-                seed: 1,
-            };
             let roster = roster.with([line.as_str()].into_iter()).unwrap();
-            find(&roster, &Mesh::new(config, Now::ZERO), text).ok()
+            find(&roster, &mesh_of(name, announced), text).ok()
         };
         let whole_key = victim.public().to_string();
         for copied in ["db", &victim_name.to_string(), &whole_key[..16]] {

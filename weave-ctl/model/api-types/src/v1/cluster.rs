@@ -165,7 +165,7 @@ impl fmt::Display for Revoked {
         if self.changed {
             writeln!(f, "{nickname} is revoked, with its key {key:.16}.")?;
         } else {
-            writeln!(f, "{nickname} is revoked already.")?;
+            writeln!(f, "{nickname} is revoked already, with its key {key:.16}.")?;
         }
         for id in &self.ended_invitations {
             writeln!(
@@ -201,7 +201,10 @@ impl fmt::Display for Revoked {
             f,
             "They learn of it when they connect to a host that knows. To tell one now, run there:"
         )?;
-        writeln!(f, "  weave revoke --apply {record}")
+        writeln!(f, "  weave revoke --apply {record}")?;
+        // By then, the name may belong to a new host.
+        writeln!(f, "To see who has confirmed since, run here:")?;
+        writeln!(f, "  weave revoke {key}")
     }
 }
 
