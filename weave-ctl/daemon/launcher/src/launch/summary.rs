@@ -11,8 +11,10 @@ use weave_doctor::joining::describe;
 
 use crate::{Failure, note, out};
 
-/// Time limit for the connections to settle.
+/// Time limit for the connections to settle after the latest host has appeared. A younger connection would seem to be blocked.
 const LIMIT: Duration = Duration::from_secs(8);
+/// Time limit of the whole wait, as hosts may keep appearing.
+const TOTAL_LIMIT: Duration = Duration::from_secs(30);
 /// Time for which a result must stand: peers report further hosts only after a second.
 const STEADY: Duration = Duration::from_millis(1500);
 const POLL: Duration = Duration::from_millis(100);
@@ -26,6 +28,8 @@ pub(super) async fn print(client: &Client, options: &LaunchOptions) -> Result<bo
     let started = Instant::now();
     let mut last = None;
     let mut since = started;
+    let mut most_hosts = 0;
+    let mut latest_host = started;
     loop {
         let report = client.report().await?;
         let facts = HostFacts {
@@ -38,8 +42,13 @@ pub(super) async fn print(client: &Client, options: &LaunchOptions) -> Result<bo
             last = state;
             since = Instant::now();
         }
+        if report.router.peers.len() > most_hosts {
+            most_hosts = report.router.peers.len();
+            latest_host = Instant::now();
+        }
+        let is_over = latest_host.elapsed() >= LIMIT || started.elapsed() >= TOTAL_LIMIT;
         let is_complete = !has_peers || joining.has_joined && has_all_members(&report);
-        if joining.is_settled && (is_complete || since.elapsed() >= STEADY) || started.elapsed() >= LIMIT {
+        if joining.is_settled && (is_complete || since.elapsed() >= STEADY) || is_over {
             out(&joining.text);
             return Ok(joining.has_joined);
         }
