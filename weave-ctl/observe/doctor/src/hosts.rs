@@ -9,6 +9,8 @@ use super::{Code, Finding, View, list, seconds};
 /// Time in seconds that a new daemon may take to get a lease.
 const FIRST_LEASE: u64 = 10;
 
+pub(super) const RESTART_EARLIER_CONTAINERS: &str = "restart the containers that ran before this host joined, as their addresses may belong to a revoked host";
+
 impl View<'_> {
     /// Returns whether the roster has a host with this peer name, and all such hosts have one of these roles.
     fn has_role(&self, name: &str, roles: &[Role]) -> bool {
@@ -19,6 +21,13 @@ impl View<'_> {
     /// Returns whether a peer is shut out for good.
     pub(super) fn is_revoked(&self, name: &str) -> bool {
         self.has_role(name, &[Role::Revoked, Role::Void])
+    }
+
+    /// Returns the number of addresses that an admin has yet to take over from revoked hosts.
+    pub(super) fn addresses_of_revoked_hosts(&self) -> u64 {
+        let entries = self.report.ipam.iter().flat_map(|ipam| &ipam.entries);
+        let revoked = entries.filter(|entry| !entry.is_known_peer && self.is_revoked(&entry.peer));
+        revoked.map(|entry| entry.size).sum()
     }
 
     /// Returns whether a peer's absence is no fault, as it is revoked or ephemeral.
@@ -42,13 +51,13 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     shut_out
         .chain(lease)
         .chain(absent_lessors(cluster))
-        .chain(missing_grants(cluster))
+        .chain(missing_grants(view, cluster))
         .chain(cluster.warnings.iter().map(warning))
         .collect()
 }
 
 /// Reports what the other hosts refuse from this one, with the commands that allow it.
-fn missing_grants(cluster: &Cluster) -> Option<Finding> {
+fn missing_grants(view: &View<'_>, cluster: &Cluster) -> Option<Finding> {
     if cluster.refused.is_empty() {
         return None;
     }
@@ -59,11 +68,15 @@ fn missing_grants(cluster: &Cluster) -> Option<Finding> {
     } else {
         "will refuse after 'weave lock':"
     };
-    let finding = Finding::warning(
+    let mut finding = Finding::warning(
         Code::NoGrant,
         format!("other hosts {verb} {}", list(&Vec::from_iter(what))),
     )
     .why("a member may use only its own addresses, names without dots, and the projects of its scope; an admin can name any address with 'weave dns-add'");
+    // A grant would outlast this cause.
+    if view.addresses_of_revoked_hosts() > 0 {
+        finding = finding.run(RESTART_EARLIER_CONTAINERS);
+    }
     Some(commands.into_iter().fold(finding, |finding, command| {
         finding.run(format!("on an admin: {command}"))
     }))

@@ -78,9 +78,7 @@ fn free_space(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     };
     let whole = whole.map(|free| (free, ipam.range_num_ips));
     // These addresses are about to be taken over, and another finding reports them until then.
-    let unreachable = ipam.entries.iter().filter(|entry| !entry.is_known_peer);
-    let revoked = unreachable.filter(|entry| view.is_revoked(&entry.peer));
-    let returning: u64 = revoked.map(|entry| entry.size).sum();
+    let returning = view.addresses_of_revoked_hosts();
     let is_low = |&(free, total): &(u64, u64)| {
         let soon_free = free.saturating_add(returning);
         free == 0 || soon_free.saturating_mul(10) < total

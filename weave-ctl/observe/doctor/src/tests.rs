@@ -898,6 +898,27 @@ fn addresses_of_a_revoked_host_count_as_free_unless_none_is_left() {
 }
 
 #[test]
+fn a_grant_is_not_the_first_advice_while_a_revoked_host_has_addresses() {
+    for (role, expected) in [
+        ("member", "on an admin: grant"),
+        ("revoked", hosts::RESTART_EARLIER_CONTAINERS),
+    ] {
+        let two = json!({"NickName": "two", "Name": TWO, "Key": "", "Role": role, "Addresses": []});
+        let refused = json!({"Command": "grant", "What": "the address 10.32.4.1"});
+        let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [two], "Refused": [refused]});
+        let found = with(
+            &[
+                ("/IPAM/Entries/1/IsKnownPeer", json!(false)),
+                ("/Cluster", cluster),
+            ],
+            &host(),
+        );
+        let finding = found.iter().find(|finding| finding.id == Code::NoGrant).unwrap();
+        assert_eq!(finding.run[0], expected);
+    }
+}
+
+#[test]
 fn an_absent_admin_is_reported_with_the_hosts_that_have_leases_from_it() {
     for (last_seen, is_reported) in [(0, false), (70, true)] {
         let admin = json!({"NickName": "two", "Name": TWO, "Key": "aa", "Role": "admin", "Addresses": [], "LastSeenSeconds": last_seen});
