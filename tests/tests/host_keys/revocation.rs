@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use weave_tests::engine::Engine;
 use weave_tests::lab::{Host, Lab, Plan};
 use weave_tests::process::wait_for;
 
@@ -11,6 +12,8 @@ use super::{
     FILE, UNCONFIRMED, apply, check_no_loss, init, invite, join, join_with, joined_with_same_token, refused,
     revoke_host, tamper, wait_output, wait_roles,
 };
+
+const ALL_CONFIRMED: &str = "All remaining hosts have confirmed";
 
 #[test]
 #[ignore = "needs root"]
@@ -191,13 +194,77 @@ fn revoke_names_the_hosts_that_have_not_confirmed_and_its_record_tells_them() {
 
         partition.unblock()?;
         member.weave(&["connect", &admin.address().to_string()])?.ok()?;
-        wait_output(
-            admin,
-            "weave-ctl revoke h2",
-            &["All remaining hosts have confirmed"],
-        )?;
+        wait_output(admin, "weave-ctl revoke h2", &[ALL_CONFIRMED])?;
         ensure!(joined_with_same_token(&printed) == ["h3"], "{printed}");
         Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_confirmations_of_an_earlier_namesake_do_not_count_for_a_later_one() {
+    Plan::mesh(3).test("namesake", |lab: &Lab| {
+        let [admin, rogue, member] = lab.hosts() else {
+            unreachable!()
+        };
+        init(admin, &[])?;
+        join(rogue, admin, &[])?;
+        join(member, admin, &[])?;
+        wait_output(admin, "weave-ctl revoke h2", &[ALL_CONFIRMED])?;
+        rogue.weave(&["reset", "--force"])?.ok()?;
+        join(rogue, admin, &[])?;
+
+        let partition = lab.partition(&[true, false, false])?;
+        let printed = revoke_without_h3(admin, "h2")?;
+        let mut advice = printed
+            .lines()
+            .skip_while(|line| !line.contains("confirmed since"));
+        let recheck = advice.nth(1).context(printed.clone())?;
+        let key = recheck.trim().trim_start_matches("weave revoke ");
+        refused(admin.weave(&["revoke", "h2"])?, "several hosts are called h2")?;
+        revoke_without_h3(admin, key)?;
+
+        partition.unblock()?;
+        member.weave(&["connect", &admin.address().to_string()])?.ok()?;
+        wait_output(admin, &format!("weave-ctl revoke {key}"), &[ALL_CONFIRMED])
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_host_that_returns_before_its_addresses_are_reclaimed_needs_no_grant() {
+    Plan::mesh(3).test("return", |lab: &Lab| {
+        let [admin, returning, absent] = lab.hosts() else {
+            unreachable!()
+        };
+        let engine = Engine::start(returning)?;
+        let enter_cluster = || {
+            let token = invite(admin, &[])?;
+            // Its status is ignored, as a busy machine may need longer than the command waits.
+            engine.weave(&["join", "--no-restart", "--nickname=h2", &token])?;
+            returning.wait_connection_to(admin, &["established"])
+        };
+        init(admin, &[])?;
+        enter_cluster()?;
+        join(absent, admin, &[])?;
+        let target = admin.endpoint("a")?.ip;
+        for name in ["restarted", "untouched"] {
+            engine.run_with("box", &["--net=weave", "--name", name])?;
+            engine.wait_ping(name, target)?;
+        }
+
+        // An admin reclaims nothing while a permanent host is down.
+        absent.weave(&["stop"])?.ok()?;
+        revoke_without_h3(admin, "h2")?;
+        engine.weave(&["reset", "--force"])?.ok()?;
+        enter_cluster()?;
+        let advice = ["no-grant", "run: restart the containers that ran before"];
+        wait_output(returning, "weave-ctl doctor", &advice)?;
+        engine.docker(&["restart", "restarted"])?.ok()?;
+        engine.wait_ping("restarted", target)?;
+
+        absent.weave(&["launch", "--resume"])?.ok()?;
+        engine.wait_ping("untouched", target)
     });
 }
 

@@ -60,6 +60,8 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     // Each keeps a Kubernetes cluster busy for minutes.
     ("kubernetes::rollouts", Tier::Third),
     ("kubernetes::nodes::addresses_of_removed_nodes_are_given_out_again", Tier::Third),
+    // This one waits for an admin to reclaim addresses. A unit test checks the advice.
+    ("host_keys::revocation::a_host_that_returns_before_its_addresses_are_reclaimed_needs_no_grant", Tier::Third),
     // These need a further build of weave.
     ("e2e::servers", Tier::Third),
     ("e2e::rolling_upgrade", Tier::Third),
