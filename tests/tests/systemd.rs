@@ -159,6 +159,42 @@ fn check_restart(systemd: &Systemd<'_>) -> Result<()> {
     })
 }
 
+/// Checks that the daemon keeps working when only the standby process is replaced, as after an upgrade. They share their
+/// sockets, and with them the flag `O_NONBLOCK`, which systemd sets or clears when it starts a process.
+fn check_standby_restart(systemd: &Systemd<'_>) -> Result<()> {
+    let daemon = systemd.property("weave", "MainPID")?;
+    let standby = systemd.property("weave-standby", "MainPID")?;
+    systemd.run(&["kill", "-KILL", &standby])?.ok()?;
+    wait_for("another standby process with the daemon's sockets", LIMIT, || {
+        let pid = systemd.property("weave-standby", "MainPID")?;
+        let is_connected = systemd.sh("ss -Hxp")?.contains(&format!("pid={pid},"));
+        let is_ready = systemd.property("weave-standby", "ActiveState")? == "active";
+        Ok((pid != standby && is_ready && is_connected).then_some(()))
+    })?;
+
+    for line in systemd.sh("ss -Hlnp --tcp --udp --unix")?.lines() {
+        let Some((_, rest)) = line.split_once(&format!("pid={daemon},fd=")) else {
+            continue;
+        };
+        if !line.contains("weave-standby") {
+            continue;
+        }
+        let descriptor = rest.split(')').next().unwrap_or_default();
+        let flags = systemd.sh(&format!(
+            "sed -n 's/^flags://p' /proc/{daemon}/fdinfo/{descriptor}"
+        ))?;
+        let flags = i32::from_str_radix(flags.trim(), 8)?;
+        ensure!(flags & libc::O_NONBLOCK != 0, "a shared socket blocks: {line}");
+    }
+    systemd.sh("docker run --rm --network weave box true")?;
+    ensure!(
+        systemd.property("weave", "MainPID")? == daemon,
+        "{}",
+        systemd.log()?
+    );
+    Ok(())
+}
+
 /// Checks that neither requests from Docker nor a reboot will start the service.
 fn check_disabled(systemd: &Systemd<'_>) -> Result<()> {
     ensure!(
@@ -249,6 +285,7 @@ fn the_systemd_service_starts_restarts_and_stops() {
         }
         check_features(&systemd)?;
         check_restart(&systemd)?;
+        check_standby_restart(&systemd)?;
         check_stop(&systemd)
     });
 }
