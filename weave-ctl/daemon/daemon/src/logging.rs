@@ -19,6 +19,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
 use weave_config::LogFormat;
 use weave_mesh::sanitize::{STRANGER, printable};
+use weave_node::RequestError;
 use weave_types::calendar;
 
 use super::log_limit::{Budget, LogLimiter, RATE, STRANGER_RATE};
@@ -77,15 +78,16 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        let severity = fields.severity(*event.metadata().level());
         // The priorities are those of sd-daemon(3). Debug lines keep the default, as a journal may discard lower ones.
-        let (level, priority) = match *event.metadata().level() {
+        let (level, priority) = match severity {
             tracing::Level::ERROR => ("ERRO", "<3>"),
             tracing::Level::WARN => ("WARN", "<4>"),
             tracing::Level::INFO => ("INFO", ""),
             tracing::Level::DEBUG | tracing::Level::TRACE => ("DEBU", ""),
         };
-        let mut fields = Fields::default();
-        event.record(&mut fields);
         let Fields(mut fields) = fields;
         let message = fields.remove("message").as_ref().map(plain).unwrap_or_default();
         let mut spans = Vec::new();
@@ -121,7 +123,7 @@ where
             LogFormat::Json => {
                 let object = json!({
                     "time": calendar::rfc3339(SystemTime::now()),
-                    "level": event.metadata().level().as_str(),
+                    "level": severity.as_str(),
                     "target": event.metadata().target(),
                     "message": message + &remarks,
                     "spans": spans,
@@ -153,6 +155,18 @@ fn plain(value: &Value) -> String {
 /// Fields of an event or a span.
 #[derive(Default)]
 struct Fields(Map<String, Value>);
+
+impl Fields {
+    /// Returns the level of an event with these fields. The daemon's end can cut off any request, which is no reason for
+    /// a warning.
+    fn severity(&self, level: tracing::Level) -> tracing::Level {
+        let error = self.0.get("error").and_then(Value::as_str).unwrap_or_default();
+        if level == tracing::Level::WARN && error.ends_with(&RequestError::Stopping.to_string()) {
+            return tracing::Level::INFO;
+        }
+        level
+    }
+}
 
 impl Visit for Fields {
     fn record_str(&mut self, field: &Field, value: &str) {
@@ -216,4 +230,25 @@ pub(crate) fn init(level: LevelFilter, format: LogFormat, run_dir: Option<PathBu
         .with(SpanFields);
     // Fails if a test starts a second daemon in one process.
     let _ = tracing::subscriber::set_global_default(subscriber);
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn a_request_that_the_daemons_end_cuts_off_is_no_warning() {
+        let stopping = weave_endpoints::Error::from(RequestError::Stopping);
+        for (error, level, expected) in [
+            (stopping.to_string(), Level::WARN, Level::INFO),
+            (format!("cannot attach: {stopping}"), Level::WARN, Level::INFO),
+            (stopping.to_string(), Level::DEBUG, Level::DEBUG),
+            (RequestError::Cancelled.to_string(), Level::WARN, Level::WARN),
+        ] {
+            let fields = Fields(Map::from_iter([("error".to_owned(), error.into())]));
+            assert_eq!(fields.severity(level), expected);
+        }
+    }
 }
