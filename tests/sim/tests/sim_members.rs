@@ -182,6 +182,22 @@ fn a_scope_is_narrowed_only_once_no_token_can_restore_it() {
 }
 
 #[test]
+fn no_container_may_send_from_the_address_of_one_outside_its_hosts_scope() {
+    let mut world = World::with_ephemeral_token(1, 0);
+    let scope = json!({"grant": {"host": "host1", "projects": ["wiki"]}});
+    world.send_request(0, ClientRequest::Trust(scope.to_string()));
+    let outside = world.start_container(1, "outside");
+    let router = world.start_container(0, "router");
+    world.allow_source(0, "router", "10.32.0.0/12".parse().unwrap());
+    // A host's claim counts only for its own addresses.
+    let foreign = Ipv4Addr::from(u32::from(Ipv4Addr::from(router)) + 1).into();
+    world.attach(1, "impostor", foreign);
+    world.run(30);
+    assert!(!world.allows_source(0, outside));
+    assert!(world.allows_source(0, foreign));
+}
+
+#[test]
 fn replicas_on_a_host_with_a_scope_count_for_their_network_but_hide_no_project() {
     let mut world = World::with_ephemeral_token(1, 0);
     let scope = json!({"grant": {"host": "host1", "projects": ["wiki"]}});

@@ -400,10 +400,8 @@ impl Policy {
                 return Ok(Some(endpoint.into()));
             }
             PolicyRequest::IsUsedRemotely(address) => {
-                let allowed = self.members.allowed.as_ref();
-                let may_use = |host| allowed.is_none_or(|allowed| allowed.allows(host, address));
-                let mut others = records.remote_endpoints();
-                let is_used = others.any(|(host, other)| other.addresses.contains(&address) && may_use(host));
+                let mut others = self.members.remote_addresses(records);
+                let is_used = others.any(|(_, other)| other == address);
                 return Ok(Some(is_used.into()));
             }
             PolicyRequest::Apply(_) if self.is_kubernetes => return Err(RequestError::bad(ONLY_KUBECTL)),

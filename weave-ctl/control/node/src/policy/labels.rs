@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_ipam::operations::EXPOSE;
+use weave_mesh::records::Standing;
 use weave_names::entry::NameScope;
 use weave_names::names::Names;
 
@@ -63,9 +64,11 @@ impl Policy {
         if self.has_policies() {
             given.extend(self.history.doubtful());
         }
-        let records = &self.channel.records;
-        for endpoint in self.members.remote_containers(context, records, |_| true) {
-            given.extend(&endpoint.addresses);
+        let standing = self.members.standing(context);
+        for (host, address) in self.members.remote_addresses(&self.channel.records) {
+            if standing(host) != Standing::Stranger {
+                given.insert(address);
+            }
         }
         for (id, state) in context.names.into_iter().flat_map(Names::names) {
             let is_of_container = id.scope() == NameScope::WeaveNet && id.container() != "weave:extern";

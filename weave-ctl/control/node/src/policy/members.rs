@@ -189,6 +189,18 @@ impl Members {
         }
     }
 
+    /// Returns the addresses of other hosts' containers, each with its host. A container has its address even if its labels
+    /// don't count, as outside its host's scope. With host keys, a host can claim only the addresses that it may use.
+    pub(super) fn remote_addresses(&self, records: &Records) -> impl Iterator<Item = (PeerName, IpAddr)> {
+        let claims = records
+            .remote_endpoints()
+            .flat_map(|(host, endpoint)| endpoint.addresses.iter().map(move |address| (host, *address)));
+        let allowed = self.allowed.as_ref();
+        claims.filter(move |(host, address)| {
+            allowed.is_none_or(|allowed| allowed.allows(*host, address.to_canonical()))
+        })
+    }
+
     /// Returns the containers of other hosts. Of two with one address, the one that has it comes later.
     pub(super) fn remote_containers<'a>(
         &self,
