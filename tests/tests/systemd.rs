@@ -167,18 +167,23 @@ fn check_standby_restart(systemd: &Systemd<'_>) -> Result<()> {
     systemd.run(&["kill", "-KILL", &standby])?.ok()?;
     wait_for("another standby process with the daemon's sockets", LIMIT, || {
         let pid = systemd.property("weave-standby", "MainPID")?;
-        let is_connected = systemd.sh("ss -Hxp")?.contains(&format!("pid={pid},"));
+        // Only its channel to the daemon has this type.
+        let channels = systemd.sh("ss -Hp --query=unix_seqpacket")?;
+        let is_connected = channels.contains(&format!("pid={pid},"));
         let is_ready = systemd.property("weave-standby", "ActiveState")? == "active";
         Ok((pid != standby && is_ready && is_connected).then_some(()))
     })?;
 
-    for line in systemd.sh("ss -Hlnp --tcp --udp --unix")?.lines() {
-        let Some((_, rest)) = line.split_once(&format!("pid={daemon},fd=")) else {
-            continue;
-        };
-        if !line.contains("weave-standby") {
-            continue;
-        }
+    let listening = systemd.sh("ss -Hlnp --tcp --udp --unix")?;
+    let of_daemon = format!("pid={daemon},fd=");
+    let is_shared = |line: &&str| line.contains(&of_daemon) && line.contains("weave-standby");
+    let shared = Vec::from_iter(listening.lines().filter(is_shared));
+    ensure!(
+        shared.iter().any(|line| line.contains("plugins/weave.sock")),
+        "the plugin's socket is not shared: {listening}"
+    );
+    for line in shared {
+        let (_, rest) = line.split_once(&of_daemon).unwrap_or_default();
         let descriptor = rest.split(')').next().unwrap_or_default();
         let flags = systemd.sh(&format!(
             "sed -n 's/^flags://p' /proc/{daemon}/fdinfo/{descriptor}"
