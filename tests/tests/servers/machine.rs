@@ -31,6 +31,11 @@ const HAND_OVER: &str = "
     ip tuntap add tap mode tap vnet_hdr
     ip link set eth1 master lan
     ip link set tap master lan up";
+/// Script that stops the udev daemon of the initramfs, and prints a line if there was one.
+///
+/// That daemon sometimes misses the request to exit, as `udevadm` 257 doesn't wait for an answer. It then announces each new
+/// interface without applying any rule, so systemd-networkd doesn't see `85-weave.rules` in time.
+const STOP_STRAY_UDEV: &str = "pkill --echo --full 'systemd-udevd [-]-daemon' || [ $? = 1 ]";
 
 pub(super) fn prepared(name: &str) -> PathBuf {
     target_dir().join("servers").join(name)
@@ -99,6 +104,10 @@ impl<'a> Machine<'a> {
         booted
             .with_context(|| fs::read_to_string(self.directory.path().join("console")).unwrap_or_default())?;
         self.qemu = Some(qemu);
+        let stopped = self.sh(STOP_STRAY_UDEV)?;
+        if !stopped.is_empty() {
+            eprintln!("{}: left over from the initramfs: {stopped}", self.name);
+        }
         Ok(())
     }
 
