@@ -33,8 +33,8 @@ const HAND_OVER: &str = "
     ip link set tap master lan up";
 /// Script that stops the udev daemon of the initramfs, and prints a line if there was one.
 ///
-/// That daemon sometimes misses the request to exit, as `udevadm` 257 doesn't wait for an answer. It then announces each new
-/// interface without applying any rule, so systemd-networkd doesn't see `85-weave.rules` in time.
+/// The initramfs's udev daemon sometimes misses the request to exit, as `udevadm` 257 doesn't wait for an answer. It then
+/// announces each new interface without applying any rule, so systemd-networkd doesn't see `85-weave.rules` in time.
 const STOP_STRAY_UDEV: &str = "pkill --echo --full 'systemd-udevd [-]-daemon' || [ $? = 1 ]";
 
 pub(super) fn prepared(name: &str) -> PathBuf {
