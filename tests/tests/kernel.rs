@@ -12,7 +12,7 @@ use weave_tests::verifier::verified_instructions;
 /// Returns the most instructions that the running kernel's verifier may process for one program.
 ///
 /// Kernels refuse a program at a million, and their counts for the same program differ widely: `weave_port` takes under 130,000
-/// up to Linux 6.12, and 151,000 on 6.18. Both limits catch a costly loop, such as the one that took 257,000 on 6.12.
+/// on Linux 5.10, 6.1 and 6.12, and 151,000 on 6.18.
 fn max_verified_instructions() -> Result<u32> {
     let version =
         KernelVersion::current().map_err(|error| anyhow!("cannot read the kernel's version: {error}"))?;
