@@ -6,9 +6,11 @@ use std::time::Duration;
 use rand::RngExt as _;
 use serde_json::json;
 use weave_ipam::mode::InitMode;
+use weave_membership::roster::Hex;
 use weave_mesh::core::Input;
 use weave_mesh::message::{Envelope, Message};
 use weave_networks::{CHANNEL, Request};
+use weave_node::TrustRequest;
 use weave_sim::{ClientRequest, Daemon, Launch, Settings, Stall, World, name};
 use weave_types::address::{Cidr, IpNetwork};
 use weave_types::name::PeerName;
@@ -257,6 +259,47 @@ fn subnets_never_overlap_whatever_hosts_do_in_partitions() {
             conflicts.iter().all(|(_, state)| *state == State::Superseded),
             "seed {seed}: {conflicts:?}"
         );
+    }
+}
+
+/// An admin signs for the addresses outside the allocation range only after it has heard from all its neighbours.
+#[test]
+fn a_network_can_be_created_right_after_the_lock() {
+    for subnet in [None, Some(EXTERNAL)] {
+        let settings = Settings {
+            seed: 1,
+            peers: 3,
+            discovery: true,
+            conn_limit: 0,
+            same_short_id: false,
+        };
+        let mut world = World::with_daemons(settings, |_| Launch {
+            range: RANGE.parse().unwrap(),
+            init: InitMode::Seed(vec![name(0), name(1)]),
+            has_password: true,
+            has_fast_path: true,
+        });
+        for node in 0..3 {
+            world.nodes[node].default_subnet = RANGE.parse().unwrap();
+            world.launch(node, &[usize::from(node == 0)]);
+        }
+        world.run(5);
+        let create = TrustRequest::Create(Hex([7; 32]).into());
+        world.send_request(0, ClientRequest::Trust(serde_json::to_string(&create).unwrap()));
+        world.run(5);
+
+        // The admin restarts, and one of its peers doesn't answer.
+        world.crash(0);
+        world.stall(2, Stall::Paused);
+        world.launch(0, &[1, 2]);
+        world.run(1);
+        let lock = TrustRequest::Lock { force: false };
+        world.send_request(0, ClientRequest::Trust(serde_json::to_string(&lock).unwrap()));
+        world.run(1);
+
+        let mut cluster = Cluster(world);
+        cluster.create(1, "shop", subnet);
+        cluster.succeed();
     }
 }
 

@@ -28,7 +28,7 @@ const ARBITER_TIMEOUT: Duration = Duration::from_secs(3);
 const SLOW_ARBITER_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time for which later requests pass over that arbiter too.
 const SILENT_TIME: Duration = Duration::from_secs(60);
-/// Time limit of a creation on a host without an address ring.
+/// Time limit of a creation on a host whose address ring is missing, or does not cover the subnet.
 const RING_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit of any other creation.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -267,16 +267,22 @@ impl Pending {
         if view.table.all().len() >= MAX_NETWORKS {
             return Err(NetworkError::TooMany);
         }
-        if view.ring.is_none() && now >= self.since + RING_TIMEOUT {
+
+        // When a cluster moves to host keys, its ring covers only the allocation range until an admin has signed for all
+        // other addresses. That can take some seconds, and until then a subnet out there has no arbiter.
+        let wanted = spec.subnet.unwrap_or(pool.0);
+        let has_ring = view.ring.is_some_and(|ring| ring.range.contains(wanted.addr));
+        if !has_ring && now >= self.since + RING_TIMEOUT {
             return Err(NetworkError::NoRing);
         }
         if now >= self.since + CREATE_TIMEOUT {
             return Err(NetworkError::Exhausted(pool.0));
         }
         let awaits_records = !view.is_settled && now < self.since + ARBITER_TIMEOUT;
-        if view.ring.is_none() || awaits_records || now < self.send_at {
+        if !has_ring || awaits_records || now < self.send_at {
             return Ok(Step::Wait);
         }
+
         let subnet = match spec.subnet {
             Some(subnet) if self.search.refused.contains(&subnet) => {
                 return Err(NetworkError::Occupied(subnet));
