@@ -1,10 +1,19 @@
-//! Options of Docker's network plugins (cli.md 5).
+//! Options of Docker's network plugins (cli.md 5), and the wait for their network.
 
+use std::time::Duration;
+
+use weave_client::output::progress;
 use weave_config::Config;
-use weave_daemon::options::PluginOptions;
+use weave_daemon::options::{LaunchOptions, PluginOptions};
 use weave_docker::options::{MESH_SOCKET, SOCKET};
+use weave_docker::plugin::network;
 
-use crate::Env;
+use crate::{Env, note};
+
+/// Time limit for Docker to create the network `weave`.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval between checks whether it has.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Checks the options; `None` if the plugins are disabled.
 pub(super) fn checked(config: &Config, docker_api: &str, env: &Env) -> Option<PluginOptions> {
@@ -28,4 +37,37 @@ pub(super) fn checked(config: &Config, docker_api: &str, env: &Env) -> Option<Pl
         v2_multicast: v2.then_some(config.plugin_v2_multicast),
     };
     (options.socket.is_some() || options.mesh_socket.is_some()).then_some(options)
+}
+
+/// Waits until `docker run --net=weave` can follow the launch.
+///
+/// Other daemons wait for that before they are ready. One that systemd starts cannot, because at boot Docker waits for it.
+pub(super) async fn wait_for_docker_network(options: &LaunchOptions) {
+    let has_network_driver = options
+        .plugin
+        .as_ref()
+        .is_some_and(|plugin| plugin.mesh_socket.is_some());
+    if !has_network_driver || options.docker_api.is_empty() {
+        return;
+    }
+
+    let created = tokio::time::timeout(NETWORK_TIMEOUT, poll_network(&options.docker_api));
+    if created.await.is_err() {
+        note(
+            "WARNING: Docker has not created the network \"weave\" yet. If that lasts, 'weave doctor' says why.",
+        );
+    }
+}
+
+/// Returns once Docker has the network, or turns out not to run. The daemon then creates it when Docker starts.
+async fn poll_network(docker_api: &str) {
+    let mut is_announced = false;
+
+    while let Ok(false) = network::exists(docker_api).await {
+        if !is_announced {
+            progress("Waiting for Docker to create the network \"weave\"...");
+            is_announced = true;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }

@@ -102,6 +102,11 @@ impl Starting {
         })
     }
 
+    /// Returns whether systemd starts the daemon.
+    pub(super) fn is_service(&self) -> bool {
+        matches!(self.parent, Parent::Systemd { .. })
+    }
+
     /// Prevents further attempts after a failed start. A supervisor has ended together with the daemon.
     pub(super) fn give_up(&self, paths: &Paths) {
         if let Parent::Systemd { was_enabled } = self.parent {

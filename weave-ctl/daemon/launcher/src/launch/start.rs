@@ -25,6 +25,7 @@ use super::flags::{Flags, LaunchArgs};
 use super::options::{fatal, for_launch};
 use super::password;
 use super::plan::{self, Configured, Plan};
+use super::plugin;
 use super::proxy;
 use super::range::{self, Standing};
 use super::saved;
@@ -301,8 +302,12 @@ fn run_in_background(
     ready?;
     configured.save(env);
     let daemon = Lock::holder(&options.paths.run_dir);
+    let is_new_service = starting.is_service() && !replaces;
     drop(starting);
     block_on(async {
+        if is_new_service {
+            plugin::wait_for_docker_network(&options).await;
+        }
         warn_no_fast_path(&options, &client).await;
         warn_blocking_chains(&options).await;
         if args.is_quiet {
@@ -310,11 +315,8 @@ fn run_in_background(
         }
         if !options.config.http_addr.is_empty() {
             if io::stdout().is_terminal() || entry.is_some() {
-                let has_joined = summary::print(&client, &options).await?;
-                return match entry {
-                    Some(Entry::Join(_) | Entry::Rejoin) if !has_joined => Err(Failure::silent(1)),
-                    _ => Ok(()),
-                };
+                let must_join = matches!(entry, Some(Entry::Join(_) | Entry::Rejoin));
+                return summary::print(&client, &options, must_join).await;
             }
             warn_unresolved(&client, &options.peers).await;
         }

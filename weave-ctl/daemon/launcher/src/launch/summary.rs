@@ -9,7 +9,7 @@ use weave_daemon::options::LaunchOptions;
 use weave_doctor::HostFacts;
 use weave_doctor::joining::describe;
 
-use crate::{Failure, note, out};
+use crate::{Failure, Outcome, note, out};
 
 /// Time limit for the connections to settle after the latest host has appeared. A younger connection would seem to be blocked.
 const LIMIT: Duration = Duration::from_secs(8);
@@ -19,12 +19,16 @@ const TOTAL_LIMIT: Duration = Duration::from_secs(30);
 const STEADY: Duration = Duration::from_millis(1500);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Returns whether the host has joined a cluster.
-pub(super) async fn print(client: &Client, options: &LaunchOptions) -> Result<bool, Failure> {
+/// Waits for the connections, and prints their state.
+///
+/// # Errors
+/// If the daemon doesn't answer. With `must_join`, also if no traffic flows to another host in the end.
+pub(super) async fn print(client: &Client, options: &LaunchOptions, must_join: bool) -> Outcome {
     let has_peers = options.resume || !options.peers.is_empty();
     if has_peers {
         note("Connecting to the other hosts...");
     }
+
     let started = Instant::now();
     let mut last = None;
     let mut since = started;
@@ -37,6 +41,7 @@ pub(super) async fn print(client: &Client, options: &LaunchOptions) -> Result<bo
             ..HostFacts::default()
         };
         let joining = describe(&report, &facts);
+
         let state = Some((joining.is_settled, report.router.peers.len()));
         if last != state {
             last = state;
@@ -46,12 +51,20 @@ pub(super) async fn print(client: &Client, options: &LaunchOptions) -> Result<bo
             most_hosts = report.router.peers.len();
             latest_host = Instant::now();
         }
-        let is_over = latest_host.elapsed() >= LIMIT || started.elapsed() >= TOTAL_LIMIT;
-        let is_complete = !has_peers || joining.has_joined && has_all_members(&report);
-        if joining.is_settled && (is_complete || since.elapsed() >= STEADY) || is_over {
+
+        // A busy host may take longer than the short limit, which must not turn a successful `join` into a failure.
+        let would_fail = must_join && !joining.has_joined;
+        let is_over = (latest_host.elapsed() >= LIMIT && !would_fail) || started.elapsed() >= TOTAL_LIMIT;
+        let is_complete = !has_peers || (joining.has_joined && has_all_members(&report));
+        if (joining.is_settled && (is_complete || since.elapsed() >= STEADY)) || is_over {
             out(&joining.text);
-            return Ok(joining.has_joined);
+            return if would_fail {
+                Err(Failure::silent(1))
+            } else {
+                Ok(())
+            };
         }
+
         tokio::time::sleep(POLL).await;
     }
 }

@@ -112,6 +112,14 @@ pub async fn check(host: &str) -> Result<(), DockerError> {
     client::get::<Value>(host, "/version").await.map(drop)
 }
 
+/// Returns whether the engine has a network with the name [`NAME`].
+///
+/// # Errors
+/// If the engine doesn't answer.
+pub async fn exists(host: &str) -> Result<bool, DockerError> {
+    Ok(find(host).await?.is_some())
+}
+
 async fn find(host: &str) -> Result<Option<Network>, DockerError> {
     match client::get(host, &format!("/networks/{NAME}")).await {
         Err(DockerError::NotFound(_)) => Ok(None),
