@@ -7,12 +7,15 @@ on:
 permissions:
   contents: read
 
+env:
+  PUBLIC_KEY: ${{ vars.RELEASE_PUBLIC_KEY }}
+
 jobs:
+  # Build scripts of all dependencies run here, so this job gets no secret.
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container: rust:1.95.0-bookworm
-    environment: release
     steps:
       - uses: actions/checkout@v4
       - uses: mamba-org/setup-micromamba@v2
@@ -21,21 +24,46 @@ jobs:
         run: |
           grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
           grep -Ex "## ${GITHUB_REF_NAME#v} \([0-9-]+\)" CHANGELOG.md
-      - name: Save the signing key
-        env:
-          KEY: ${{ secrets.RELEASE_SIGNING_KEY }}
-        run: |
-          umask 077
-          printf '%s\n' "${KEY:?the secret RELEASE_SIGNING_KEY is missing; see RELEASING.md}" > "$RUNNER_TEMP/key"
-      - run: cargo xtask dist --place "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" --sign-key "$RUNNER_TEMP/key"
+      - name: Save the public key, which install.sh will require
+        run: echo "${PUBLIC_KEY:?the variable RELEASE_PUBLIC_KEY is missing, see RELEASING.md}" > "$RUNNER_TEMP/key.pub"
+      - run: cargo xtask dist --place "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" --public-key "$RUNNER_TEMP/key.pub"
       - uses: actions/upload-artifact@v4
         with:
           name: release
           path: target/dist
 
+  # Only this job can read the private key. It checks nothing out, and runs nothing that the build has made.
+  sign:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    environment: release
+    permissions: {}
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+      - name: Sign the checksums
+        env:
+          PRIVATE_KEY: ${{ secrets.RELEASE_SIGNING_KEY }}
+        run: |
+          sha256sum --check --strict SHA256SUMS
+          umask 077
+          printf '%s\n' "${PRIVATE_KEY:?the secret RELEASE_SIGNING_KEY is missing; see RELEASING.md}" > "$RUNNER_TEMP/key"
+          ssh-keygen -Y sign -n weave-release -f "$RUNNER_TEMP/key" < SHA256SUMS > "$RUNNER_TEMP/SHA256SUMS.sig"
+          rm "$RUNNER_TEMP/key"
+      - name: Check the signature with the key in install.sh
+        run: |
+          echo "weave $PUBLIC_KEY" > "$RUNNER_TEMP/signers"
+          ssh-keygen -Y verify -f "$RUNNER_TEMP/signers" -I weave -n weave-release -s "$RUNNER_TEMP/SHA256SUMS.sig" < SHA256SUMS
+      - uses: actions/upload-artifact@v4
+        with:
+          name: signature
+          path: ${{ runner.temp }}/SHA256SUMS.sig
+
   # A job of its own, so that no build script runs with the right to publish.
   publish:
-    needs: build
+    needs: sign
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
@@ -47,7 +75,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with:
-          name: release
+          merge-multiple: true
       - name: Push the image that the chart and the manifest name
         run: |
           podman login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$GH_TOKEN"

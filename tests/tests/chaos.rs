@@ -42,8 +42,6 @@ fn cluster_recovers_from_random_actions() {
         seed,
         hosts: 5,
         time: Duration::from_secs(27),
-        // A busy machine loses pings without any fault, so losses do not fail the test.
-        strict: false,
         replay: format!("WEAVE_CHAOS_SEED={seed} cargo xtask test chaos"),
     };
     chaos.plan().test("chaos", |lab| {

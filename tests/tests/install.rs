@@ -201,7 +201,9 @@ fn a_signed_release_is_installed_only_with_its_signature() {
         let directory = tempfile::tempdir()?;
         let work = directory.path().display();
         host.sh(&format!("for name in publisher stranger; do ssh-keygen -t ed25519 -N '' -C \"it's me\" -f {work}/$name; done"))?;
-        let release = Release::make_with(host, "archive", 1, &[&format!("--sign-key={work}/publisher")])?;
+        let release = Release::make_with(host, "archive", 1, &[&format!("--public-key={work}/publisher.pub")])?;
+        let checksums = release.file("SHA256SUMS")?;
+        host.sh(&format!("ssh-keygen -Y sign -n weave-release -f {work}/publisher {}", checksums.display()))?;
         let install_after = |change: &str| {
             let script = format!(
                 "sign() {{ ssh-keygen -Y sign -f ../$1 -n $2 < SHA256SUMS > SHA256SUMS.sig; }}

@@ -1,36 +1,30 @@
 //! The fast path on the running kernel, and the features that this kernel has. Lines that begin with `FEATURE` become
 //! the table in docs/reference/kernels.md.
 
-use anyhow::{Result, anyhow, ensure};
-use aya::util::KernelVersion;
+use anyhow::{Result, ensure};
 use weave_overlay::fastdp::maps::Maps;
 use weave_tests::endpoints::{attach_all, bulk_tcp_both_ways, first_and_last, implied_ipv6};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 use weave_tests::verifier::verified_instructions;
 
-/// Returns the most instructions that the running kernel's verifier may process for one program.
+/// Most instructions that the verifier of Linux 6.12 may process for one program.
 ///
-/// Kernels refuse a program at a million, and their counts for the same program differ widely: `weave_port` takes under 130,000
-/// on Linux 5.10, 6.1 and 6.12, and 151,000 on 6.18.
-fn max_verified_instructions() -> Result<u32> {
-    let version =
-        KernelVersion::current().map_err(|error| anyhow!("cannot read the kernel's version: {error}"))?;
-    let is_after_6_12 = version >= KernelVersion::new(6, 13, 0);
-    Ok(if is_after_6_12 { 200_000 } else { 130_000 })
-}
+/// Kernels refuse a program at a million, but their counts for the same program differ tenfold. A limit that suits all of
+/// them would notice no costly loop, so this one is checked on a single kernel.
+const MAX_VERIFIED_INSTRUCTIONS: u32 = 130_000;
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root, the reference kernel"]
 fn each_program_is_cheap_to_verify() -> Result<()> {
     let counts = verified_instructions()?;
     println!("verified instructions: {counts:#?}");
     ensure!(counts.contains_key("weave_port"), "programs are missing");
-    let limit = max_verified_instructions()?;
+
     for (program, count) in counts {
         ensure!(
-            count <= limit,
-            "{program} costs the verifier {count} instructions, more than {limit}"
+            count <= MAX_VERIFIED_INSTRUCTIONS,
+            "{program} costs the verifier {count} instructions, more than {MAX_VERIFIED_INSTRUCTIONS}"
         );
     }
     Ok(())

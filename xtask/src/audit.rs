@@ -1,6 +1,7 @@
 //! `cargo xtask audit`: checks licences, duplicate crates and security advisories with cargo-deny, and the workflow with
 //! actionlint.
 
+use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -12,8 +13,15 @@ use crate::shell::{root, run as run_command};
 /// Runs the checks whose result depends only on the repository. Fails if one of them cannot run.
 pub fn run() -> Result<()> {
     check_dependencies()?;
+    check_workflows()
+}
+
+/// Checks all files in `.github/workflows`.
+pub fn check_workflows() -> Result<()> {
     let mut command = Command::new(actionlint()?);
-    command.args([".github/workflows/ci.yml", ".github/workflows/release.yml"]);
+    for entry in fs::read_dir(root().join(".github/workflows"))? {
+        command.arg(entry?.path());
+    }
     run_command(command.current_dir(root()))
 }
 

@@ -5,9 +5,19 @@ use std::process::Command;
 
 use anyhow::Result;
 
+use crate::packages::{self, Program};
 use crate::setup;
 use crate::shell::{cargo, output_of};
 use crate::vm::Arch;
+
+const AMD64_PROGRAMS: [Program; 2] = [
+    Program::new("x86_64-linux-gnu-gcc", "gcc-x86-64-linux-gnu"),
+    Program::new("/usr/x86_64-linux-gnu/lib/libc.so", "libc6-dev-amd64-cross"),
+];
+const ARM64_PROGRAMS: [Program; 2] = [
+    Program::new("aarch64-linux-gnu-gcc", "gcc-aarch64-linux-gnu"),
+    Program::new("/usr/aarch64-linux-gnu/lib/libc.so", "libc6-dev-arm64-cross"),
+];
 
 /// Returns the name of Rust's target for an architecture.
 pub fn triple(arch: Arch) -> String {
@@ -31,17 +41,16 @@ pub fn set_up(arch: Arch) -> Result<()> {
     if !has_standard_library(arch) {
         setup::rustup(&["target", "add", &triple(arch)]);
     }
-    let processor = arch.processor();
-    setup::need(&[
-        (
-            &c_compiler(arch),
-            &format!("gcc-{}-linux-gnu", processor.replace('_', "-")),
-        ),
-        (
-            &format!("/usr/{processor}-linux-gnu/lib/libc.so"),
-            &format!("libc6-dev-{arch}-cross"),
-        ),
-    ])
+    packages::install(programs(arch))
+}
+
+/// Returns the C compiler and the C library for an architecture; nothing for that of this host.
+pub fn programs(arch: Arch) -> &'static [Program<'static>] {
+    match arch {
+        _ if arch == Arch::HOST => &[],
+        Arch::Amd64 => &AMD64_PROGRAMS,
+        Arch::Arm64 => &ARM64_PROGRAMS,
+    }
 }
 
 /// Returns the command `cargo SUBCOMMAND --target …`, whose output is in `target/TRIPLE`.

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 
-use crate::setup;
+use crate::packages::{self, Program};
 use crate::shell::{cargo, compile, root, target};
 
 /// Options of `cargo xtask fuzz`. The same options try the same inputs each time.
@@ -23,7 +23,7 @@ pub struct Arguments {
 
 /// Builds the targets and runs them. Fails at the first input that makes one panic, and keeps that input.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    setup::need(&[("c++", "g++")])?;
+    packages::install(&[Program::new("c++", "g++")])?;
     let mut build = cargo();
     build.args([
         "build",

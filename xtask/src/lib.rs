@@ -11,6 +11,7 @@ pub mod dist;
 pub mod ebpf;
 pub mod fuzz;
 pub mod lint;
+pub mod packages;
 pub mod qualify;
 pub mod setup;
 pub mod setup_kubernetes;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::Result;
 
-use crate::shell::{cargo, compile, output_of, root, run as run_command, stdout_of, target};
+use crate::shell::{cargo, compile, output_of, root, run as run_command, target};
 use crate::test::Results;
 use crate::toolchain::PINNED_RUSTC;
 use crate::{audit, book, build, setup};
@@ -21,26 +21,23 @@ fn warnings() -> &'static str {
     "-Wwarnings"
 }
 
-/// Runs all checks, also after one has failed.
-pub fn run() -> Results {
-    let mut results = Results::default();
+/// Runs all checks, also after one has failed. A strict run fails if it cannot get the tool for one.
+pub fn run(is_strict: bool) -> Results {
+    let mut results = Results::new(is_strict);
     results.stage("Format", |_| format());
-    // These share directories with the build, so they come first and end soon.
-    results.stage("Examples, and lints of BPF", |_| {
+    // This shares directories with the build, so it comes first and ends soon.
+    results.stage("Lints of BPF", |_| {
         // Files that appear later would make the next run check most crates again.
         build::embedded()?;
         setup::rust_component("clippy", "clippy")?;
-        stdout_of(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"]))?;
         compile(&mut clippy_ebpf())
     });
     results.stage("Manual", |_| book::run());
-    match audit::actionlint() {
-        Ok(_) => results.stage("Licences and workflow", |_| audit::run()),
-        Err(error) => results.stage(
-            &format!("Licences; the workflow is not checked: {error:#}"),
-            |_| audit::check_dependencies(),
-        ),
-    };
+    results.stage("Licences", |_| audit::check_dependencies());
+    results.stage("Workflows", |results| match audit::actionlint() {
+        Ok(_) => audit::check_workflows(),
+        Err(error) => results.optional(Err(error)),
+    });
     results.stage("Lints", |_| in_idle_time(clippy()));
     results.stage("Documentation of the code", |_| in_idle_time(documentation()));
     results
@@ -79,7 +76,8 @@ fn lower_priority(command: &mut Command) {
 
 fn clippy() -> Command {
     let mut command = cargo();
-    command.args(["clippy", "--workspace", "--all-targets", "--locked"]);
+    // `--all-targets` would also check the crates with `test = false` a second time, as benchmarks.
+    command.args(["clippy", "--workspace", "--lib", "--bins", "--tests", "--locked"]);
     command.args(["--", warnings()]);
     command
 }

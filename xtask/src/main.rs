@@ -7,7 +7,8 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
-use xtask::test::Tier;
+use xtask::packages::{self, AssumeYes};
+use xtask::test::{Scope, Tier};
 use xtask::vm::{self, Arch, Kernel};
 use xtask::{audit, book, build, dist, fuzz, lint, qualify, setup, setup_kubernetes, test};
 
@@ -19,7 +20,7 @@ Commands that run weave; `cargo xtask COMMAND --help` has their options:
   soak         Test sleeve on a bad network and clusters under faults
   judge        Run the NetworkPolicy tests of Kubernetes against weave
   sim          Simulate many peers on a bad virtual network
-  bench        Measure against the native path, the kernel's VXLAN, wireguard-go and Nebula";
+  bench        Measure against the native path, the kernel's VXLAN, WireGuard and Nebula";
 
 #[derive(Parser)]
 #[command(
@@ -31,11 +32,13 @@ Commands that run weave; `cargo xtask COMMAND --help` has their options:
 struct Cli {
     #[command(subcommand)]
     task: Task,
+    #[command(flatten)]
+    assume_yes: AssumeYes,
 }
 
 #[derive(Subcommand)]
 enum Task {
-    /// Install missing requirements on this machine: Debian packages, a compiler for BPF, bpf-linker
+    /// Install missing requirements on this machine: system packages, a compiler for BPF, bpf-linker
     Setup {
         /// Also install the clients and servers of `bench dns` and `bench docker`
         #[arg(long)]
@@ -65,10 +68,17 @@ enum Task {
         /// Exit with 0 although tests are reported as flaky: they failed beside others, and passed alone
         #[arg(long)]
         allow_flaky: bool,
+        /// Fail if a program cannot be installed or downloaded, instead of leaving its tests out
+        #[arg(long)]
+        strict: bool,
     },
     /// Check format, lints, documentation and licences
-    Lint,
-    /// Run everything before a release, in stages that can be resumed: all tiers, kernels and engines, fuzzing, soak tests
+    Lint {
+        /// Fail if actionlint cannot be installed, instead of leaving the workflows unchecked
+        #[arg(long)]
+        strict: bool,
+    },
+    /// Run stages of checks: the gate before a merge, the nightly tier, or the long ones before a release
     Qualify(qualify::Arguments),
     /// Run a shell command in a virtual machine, or two commands in two connected machines
     #[command(after_help = "Example:\n  cargo xtask vm --kernel 6.1 'uname -r' 'ping -c 3 172.30.0.1'")]
@@ -106,9 +116,18 @@ enum Task {
 }
 
 fn main() -> ExitCode {
-    let result = match Cli::parse().task {
+    let cli = Cli::parse();
+    cli.assume_yes.apply();
+
+    let result = match cli.task {
         Task::Setup { bench, kubernetes } => setup::run(setup::Detail::Full)
-            .and_then(|()| if bench { setup::need(&setup::BENCH) } else { Ok(()) })
+            .and_then(|()| {
+                if bench {
+                    packages::install(&setup::BENCH)
+                } else {
+                    Ok(())
+                }
+            })
             .and_then(|()| kubernetes.map_or(Ok(()), setup_kubernetes::run)),
         Task::BuildEbpf => build::program("weave-ctl").map(|program| println!("built {}", program.display())),
         Task::Test {
@@ -118,15 +137,17 @@ fn main() -> ExitCode {
             arch,
             table,
             allow_flaky,
+            strict,
         } => {
-            let results = match name.as_deref() {
-                name if !kernel.is_empty() => test::kernels::run(&kernel, arch, name, table),
-                Some(name) => test::run(test::Scope::Named(name)),
-                None => test::run(test::Scope::Tier(tier)),
-            };
+            let mut results = test::Results::new(strict);
+            match name.as_deref() {
+                name if !kernel.is_empty() => test::kernels::run(&mut results, &kernel, arch, name, table),
+                Some(name) => test::run(&mut results, Scope::Named(name)),
+                None => test::run(&mut results, Scope::Tier(tier)),
+            }
             return results.summarize(allow_flaky);
         }
-        Task::Lint => return lint::run().summarize(false),
+        Task::Lint { strict } => return lint::run(strict).summarize(false),
         Task::Qualify(arguments) => qualify::run(&arguments),
         Task::Vm {
             kernel,
@@ -159,11 +180,20 @@ fn in_lab(args: &[OsString]) -> Result<()> {
         names.any(|known| known == name),
         "unknown command `{name}`; `cargo xtask help` lists all commands"
     );
+
+    // The parser leaves all arguments after such a command alone, but the build may have to install packages already.
+    let yes = args.iter().any(|word| word == "--yes");
+    AssumeYes { yes }.apply();
+
     if name == "demo" {
         setup::run(setup::Detail::Changes)?;
     }
     let program = build::program("xtask-lab")?;
-    Err(Command::new(program).args(args).exec().into())
+    Err(Command::new(program)
+        .args(AssumeYes::argument())
+        .args(args)
+        .exec()
+        .into())
 }
 
 fn report(result: Result<()>) -> ExitCode {

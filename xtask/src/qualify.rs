@@ -1,125 +1,154 @@
-//! `cargo xtask qualify`: runs all checks in stages, and writes one report. `.ci/run` runs the stages of the first two tiers.
+//! `cargo xtask qualify`: runs stages of checks, and prints the result of each. `.ci/run` runs the stages of the gate.
 //!
-//! Each stage's result is saved with a digest of the sources. A later run on the same sources continues with the stages that
-//! haven't passed.
+//! A stage is a list of other `cargo xtask` commands, with its log in `target/qualify`. No result is remembered:
+//! RELEASING.md says which stages a release needs.
 
-mod report;
 mod stages;
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::path::PathBuf;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 
-use crate::shell::heading;
-use crate::test::Tier;
-use report::{Outcome, Report};
+use crate::packages::AssumeYes;
+use crate::shell::{heading, target};
 use stages::{STAGES, Stage};
 
 /// Options of `cargo xtask qualify`.
 #[derive(clap::Args)]
 #[command(after_help = "Examples:
-  cargo xtask qualify                   all stages that haven't passed on these sources
-  cargo xtask qualify --list            the stages, and their results so far
-  cargo xtask qualify fuzz linux-6.1    only these, even if they have passed")]
+  cargo xtask qualify --list            all stages, with their tiers and commands
+  cargo xtask qualify gate              what .ci/run checks before a merge
+  cargo xtask qualify nightly           what the gate leaves out, apart from the long stages
+  cargo xtask qualify fuzz linux-6.1    two single stages")]
 pub struct Arguments {
-    /// Stages to run [default: all that haven't passed on these sources]
-    stages: Vec<String>,
-    /// Leave out the stages of later tiers
-    #[arg(long, value_enum, default_value_t = Tier::Third)]
-    up_to: Tier,
-    /// Also run the stages that have passed
-    #[arg(long)]
-    again: bool,
-    /// Only print the report
-    #[arg(long, conflicts_with_all = ["stages", "again"])]
+    /// Stages to run, or whole tiers: gate, nightly, release
+    #[arg(required_unless_present = "list", value_name = "NAME")]
+    names: Vec<String>,
+    /// List the stages, and run none
+    #[arg(long, conflicts_with = "names")]
     list: bool,
 }
 
-/// Runs stages, and prints the report. A stage that fails doesn't stop the others.
+/// Result of a stage that has run to its end.
+struct StageResult {
+    name: &'static str,
+    has_passed: bool,
+    time: Duration,
+    /// Last line of each command, which has its totals or its error.
+    last_lines: Vec<String>,
+}
+
+/// Runs stages, and prints their results. A stage that fails doesn't stop the others.
 ///
 /// # Errors
-/// If a selected stage has failed.
+/// If a name is unknown, or a stage has failed.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    let report = Report::open()?;
-    let mut selected = select(arguments)?;
     if arguments.list {
-        print!("{}", report.write()?);
+        print_stages();
         return Ok(());
     }
-    if arguments.stages.is_empty() && !arguments.again {
-        selected.retain(|stage| !report.has_passed(stage));
-    }
+
+    let stages = select(&arguments.names)?;
+    fs::create_dir_all(log_directory())?;
+
     let start = Instant::now();
-    run_all(&selected, &report)?;
+    let results = run_all(&stages)?;
+
     heading(&format!("Report, after {} s", start.elapsed().as_secs()));
-    print!("{}", report.write()?);
-    let failed = selected.iter().filter(|stage| !report.has_passed(stage));
-    let failed = Vec::from_iter(failed.map(|stage| stage.name));
+    print_results(&results);
+
+    let failed: Vec<&str> = results
+        .iter()
+        .filter(|result| !result.has_passed)
+        .map(|result| result.name)
+        .collect();
     ensure!(
         failed.is_empty(),
-        "not all stages have passed; to repeat the others: cargo xtask qualify {}",
+        "not all stages have passed. After a fix, repeat only these: cargo xtask qualify {}",
         failed.join(" ")
     );
     Ok(())
 }
 
-fn select(arguments: &Arguments) -> Result<Vec<&'static Stage>> {
-    if arguments.stages.is_empty() {
-        return Ok(STAGES
-            .iter()
-            .filter(|stage| stage.tier <= arguments.up_to)
-            .collect());
+/// Returns the stages that have one of these names, or are in a tier with one of them.
+fn select(names: &[String]) -> Result<Vec<&'static Stage>> {
+    for name in names {
+        ensure!(
+            STAGES.iter().any(|stage| stage.is_selected_by(name)),
+            "no stage or tier is called {name}; `cargo xtask qualify --list` has all"
+        );
     }
-    let find = |name: &String| {
-        let found = STAGES.iter().find(|stage| stage.name == name);
-        found.with_context(|| format!("no stage is called {name}; `cargo xtask qualify --list` has all"))
-    };
-    arguments.stages.iter().map(find).collect()
+
+    let stages = STAGES
+        .iter()
+        .filter(|stage| names.iter().any(|name| stage.is_selected_by(name)));
+    Ok(stages.collect())
 }
 
-fn run_all(stages: &[&Stage], report: &Report) -> Result<()> {
+fn print_stages() {
+    println!("{:<20}{:<9}COMMANDS", "STAGE", "TIER");
+    for stage in STAGES {
+        let tier = stage.tier.to_string();
+        println!("{:<20}{tier:<9}{}", stage.name, stage.commands.join("; "));
+    }
+}
+
+fn print_results(results: &[StageResult]) {
+    println!("{:<20}{:<8}{:>7}", "STAGE", "RESULT", "TIME");
+    for result in results {
+        let outcome = if result.has_passed { "passed" } else { "FAILED" };
+        let seconds = result.time.as_secs();
+        let details = result.last_lines.join("; ");
+        println!("{:<20}{outcome:<8}{seconds:>5} s  {details}", result.name);
+    }
+    println!("The logs are in {}", log_directory().display());
+}
+
+fn run_all(stages: &[&Stage]) -> Result<Vec<StageResult>> {
     thread::scope(|scope| {
+        let mut results = Vec::new();
         let mut background = Vec::new();
+
         for (index, stage) in stages.iter().enumerate() {
             let is_last = index + 1 == stages.len();
             if stage.runs_beside_next && !is_last {
                 heading(&format!("Stage {}, in the background", stage.name));
-                background.push((stage, scope.spawn(|| run_stage(stage, report, io::sink()))));
+                background.push((stage, scope.spawn(|| run_stage(stage, io::sink()))));
             } else {
                 heading(&format!("Stage {}", stage.name));
-                run_stage(stage, report, io::stdout())?;
+                results.push(run_stage(stage, io::stdout())?);
             }
         }
+
         for (stage, job) in background {
             heading(&format!("Output of the stage {}", stage.name));
-            job.join().map_err(|_| anyhow!("a thread has panicked"))??;
-            io::copy(&mut File::open(report.log(stage))?, &mut io::stdout())?;
+            results.push(job.join().map_err(|_| anyhow!("a thread has panicked"))??);
+            io::copy(&mut File::open(log_file(stage))?, &mut io::stdout())?;
         }
-        Ok(())
+        Ok(results)
     })
 }
 
-/// Runs the commands of a stage, and saves the outcome. Their output goes to the stage's log and to `screen`.
-fn run_stage(stage: &Stage, report: &Report, mut screen: impl io::Write) -> Result<()> {
+/// Runs the commands of a stage. Their output goes to the stage's log and to `screen`.
+fn run_stage(stage: &Stage, mut screen: impl io::Write) -> Result<StageResult> {
     let start = Instant::now();
-    report.forget(stage)?;
-    let mut log = File::create(report.log(stage))?;
+    let mut log = File::create(log_file(stage))?;
     let mut has_passed = true;
     let mut last_lines = Vec::new();
+
     for arguments in stage.commands {
         writeln!(log, "$ cargo xtask {arguments}")?;
         let (output, input) = io::pipe()?;
-        // The path of this process would be stale, because tests build xtask again.
-        let mut child = Command::new(env::args_os().next().context("this program has no name")?)
-            .args(arguments.split(' '))
-            .envs(stage.environment.iter().copied())
+        let mut child = xtask_command(stage, arguments)?
             .stdout(input.try_clone()?)
             .stderr(input)
             .spawn()?;
+
         let mut last_line = String::new();
         for line in BufReader::new(output).split(b'\n') {
             let line = String::from_utf8_lossy(&line?).into_owned();
@@ -129,13 +158,37 @@ fn run_stage(stage: &Stage, report: &Report, mut screen: impl io::Write) -> Resu
                 last_line = line;
             }
         }
+
         has_passed &= child.wait()?.success();
         last_lines.push(last_line);
     }
-    let outcome = Outcome {
+
+    Ok(StageResult {
+        name: stage.name,
         has_passed,
-        seconds: start.elapsed().as_secs(),
+        time: start.elapsed(),
         last_lines,
-    };
-    report.save(stage, &outcome)
+    })
+}
+
+fn xtask_command(stage: &Stage, arguments: &str) -> Result<Command> {
+    // The path of this process would be stale, because tests build xtask again.
+    let program = env::args_os().next().context("this program has no name")?;
+
+    let mut command = Command::new(program);
+    command.args(AssumeYes::argument()).args(arguments.split(' '));
+    // A stage that has left checks out must not count as passed.
+    if matches!(arguments.split(' ').next(), Some("test" | "lint")) {
+        command.arg("--strict");
+    }
+    command.envs(stage.environment.iter().copied());
+    Ok(command)
+}
+
+fn log_directory() -> PathBuf {
+    target().join("qualify")
+}
+
+fn log_file(stage: &Stage) -> PathBuf {
+    log_directory().join(format!("{}.log", stage.name))
 }

@@ -4,10 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 
+use crate::packages::{self, Program};
 use crate::setup_kubernetes::from_conda_forge;
-use crate::shell::{as_root, cargo, find, heading, is_root, output_of, remove_cargo_env, target};
+use crate::shell::{cargo, find, heading, output_of, remove_cargo_env, target};
 use crate::toolchain::{self, BPF_LINKER_VERSION, Compiler, INSTALL_PINNED, PINNED_RUSTC};
 
 /// Amount of output.
@@ -19,121 +20,94 @@ pub enum Detail {
     Changes,
 }
 
-/// Programs that the lab always needs, and their Debian packages.
-pub const PROGRAMS: [(&str, &str); 11] = [
-    ("ip", "iproute2"),
-    ("ping", "iputils-ping"),
-    ("iperf3", "iperf3"),
-    ("bpftool", "bpftool"),
-    ("nft", "nftables"),
-    ("iptables", "iptables"),
-    ("dig", "bind9-dnsutils"),
-    ("tcpdump", "tcpdump"),
-    ("sysctl", "procps"),
-    ("nsenter", "util-linux"),
-    ("taskset", "util-linux"),
+/// Programs that the lab always needs.
+pub const PROGRAMS: [Program; 12] = [
+    Program::new("ip", "iproute2"),
+    Program::new("ping", "iputils-ping"),
+    Program::new("iperf3", "iperf3"),
+    Program::new("bpftool", "bpftool"),
+    Program::new("nft", "nftables"),
+    Program::new("iptables", "iptables"),
+    Program::new("dig", "bind9-dnsutils"),
+    Program::new("tcpdump", "tcpdump"),
+    Program::new("sysctl", "procps"),
+    Program::new("nsenter", "util-linux"),
+    Program::new("taskset", "util-linux"),
+    Program::new("busybox", "busybox-static"),
 ];
-/// Docker engine, which the lab starts itself, and programs for its images.
-pub const DOCKER: [(&str, &str); 4] = [
-    ("dockerd", "docker.io"),
-    ("containerd", "containerd"),
-    ("runc", "runc"),
-    ("busybox", "busybox-static"),
+/// Docker's engine, which the lab starts itself, and its client.
+pub const DOCKER: [Program; 4] = [
+    Program::new("dockerd", "docker.io"),
+    Program::new("containerd", "containerd"),
+    Program::new("runc", "runc"),
+    Program::new("docker", "docker-cli"),
 ];
 /// Plugins of the CNI project, and the client for containerd's CRI.
-pub const CNI: [(&str, &str); 2] = [
-    ("/usr/lib/cni/portmap", "containernetworking-plugins"),
-    ("curl", "curl"),
+pub const CNI: [Program; 2] = [
+    Program::new("/usr/lib/cni/portmap", "containernetworking-plugins"),
+    Program::new("curl", "curl"),
 ];
 /// Programs that only measurements need, installed by `cargo xtask setup --bench`.
-pub const BENCH: [(&str, &str); 4] = [
-    ("dnsperf", "dnsperf"),
-    ("dnsmasq", "dnsmasq-base"),
-    ("nginx", "nginx"),
-    ("wrk", "wrk"),
+pub const BENCH: [Program; 4] = [
+    Program::new("dnsperf", "dnsperf"),
+    Program::new("dnsmasq", "dnsmasq-base"),
+    Program::new("nginx", "nginx"),
+    Program::new("wrk", "wrk"),
 ];
-/// Services contained in these packages. They stay disabled, as the user has not asked for them.
-const SERVICES: [(&str, &[&str]); 9] = [
-    ("docker.io", &["docker.service", "docker.socket"]),
-    ("containerd", &["containerd.service"]),
-    ("firewalld", &["firewalld.service"]),
-    ("nginx", &["nginx.service"]),
-    ("caddy", &["caddy.service"]),
-    ("haproxy", &["haproxy.service"]),
-    ("prometheus", &["prometheus.service"]),
-    ("redis-server", &["redis-server.service"]),
-    (
-        "podman",
-        &[
-            "podman.service",
-            "podman.socket",
-            "podman-restart.service",
-            "podman-auto-update.service",
-            "podman-auto-update.timer",
-        ],
-    ),
+/// Debian's backport of the Rust compiler, with the source of its library.
+const DEBIAN_COMPILER: [Program; 2] = [
+    Program::new("/usr/share/doc/rustc-web/copyright", "rustc-web"),
+    Program::new("/usr/share/doc/rust-web-src/copyright", "rust-web-src"),
 ];
 
 /// Installs missing requirements.
 pub fn run(detail: Detail) -> Result<()> {
     if detail == Detail::Full {
         heading("Setup");
-    }
-    let note = |what: &str, state: &str| {
-        if detail == Detail::Full {
-            println!("  {what:<28} {state}");
-        }
-    };
-    let missing = missing(&PROGRAMS);
-    for (program, package) in PROGRAMS {
-        note(
-            &format!("{program} ({package})"),
-            if missing.contains(&package) {
-                "missing"
-            } else {
+        for program in PROGRAMS {
+            let state = if program.is_installed() {
                 "present"
-            },
-        );
+            } else {
+                "missing"
+            };
+            println!("  {:<28} {state}", program.name);
+        }
     }
-    if !missing.is_empty() {
-        install_packages(&missing)?;
-    }
+
+    install_with_build_tools(&PROGRAMS)?;
     let compiler = compiler()?;
-    note(
-        "compiler for BPF",
-        &format!("{}, LLVM {}", compiler.version, compiler.llvm),
-    );
-    note("bpf-linker", &linker(&compiler)?.display().to_string());
+    let linker = linker(&compiler)?;
+
+    if detail == Detail::Full {
+        println!(
+            "  {:<28} {}, LLVM {}",
+            "compiler for BPF", compiler.version, compiler.llvm
+        );
+        println!("  {:<28} {}", "bpf-linker", linker.display());
+    }
     Ok(())
 }
 
-/// Installs missing programs, each given with the name of its package.
-pub fn need(programs: &[(&str, &str)]) -> Result<()> {
-    match &missing(programs)[..] {
-        [] => Ok(()),
-        packages => install_packages(packages),
+/// Installs programs together with the packages that a build needs, so that the user is asked only once.
+pub fn install_with_build_tools(programs: &[Program]) -> Result<()> {
+    // The helper programs and the release are static, and Fedora has that form of glibc in a package of its own. If the
+    // library is missing, the compiler prints its name without a path.
+    let static_glibc = output_of("cc", &["-print-file-name=libc.a"]);
+    let static_glibc = Program::new(static_glibc.as_deref().unwrap_or("libc.a"), "libc6-dev");
+
+    packages::install(&[programs, &[static_glibc]].concat())
+}
+
+/// Fails unless the programs of [`BENCH`] are installed.
+pub fn check_bench_programs() -> Result<()> {
+    for program in BENCH {
+        ensure!(
+            program.is_installed(),
+            "{} is missing: cargo xtask setup --bench",
+            program.name
+        );
     }
-}
-
-/// Installs Docker's engine and client.
-pub fn need_docker() -> Result<()> {
-    need(&DOCKER)?;
-    // Before Debian 13 this package doesn't exist, and the engine's has the client.
-    need(&[("docker", "docker-cli")])
-}
-
-/// Returns an error that names the missing programs and the command to install them, unless all exist.
-pub fn check_installed(programs: &[(&str, &str)]) -> Result<()> {
-    match &missing(programs)[..] {
-        [] => Ok(()),
-        packages => bail!("{} missing: cargo xtask setup --bench", packages.join(" and ")),
-    }
-}
-
-/// Returns the packages of missing programs.
-fn missing<'a>(programs: &[(&str, &'a str)]) -> Vec<&'a str> {
-    let missing = programs.iter().filter(|(program, _)| find(program).is_none());
-    missing.map(|(_, package)| *package).collect()
+    Ok(())
 }
 
 /// Installs a component of the toolchain, unless `cargo SUBCOMMAND` works.
@@ -148,48 +122,6 @@ pub fn rust_component(component: &str, subcommand: &str) -> Result<()> {
     println!("  installing {component} through rustup");
     crate::shell::run(Command::new("rustup").args(["component", "add", component]))
         .with_context(|| format!("{component} is missing; install it: rustup component add {component}"))
-}
-
-fn install_packages(packages: &[&str]) -> Result<()> {
-    let list = packages.join(" ");
-    if find("apt-get").is_none() {
-        bail!("these programs are missing (by their Debian package names): {list}");
-    }
-    if !is_root() && find("sudo").is_none() {
-        bail!("run as root: apt-get update && apt-get install --no-install-recommends {list}");
-    }
-    println!("  installing Debian packages: {list}");
-    apt(&["update", "-qq"])?;
-    // apt must not remove installed packages in favour of new ones.
-    apt(&[
-        &["install", "-qq", "-y", "--no-install-recommends", "--no-remove"],
-        packages,
-    ]
-    .concat())?;
-    for (package, services) in SERVICES {
-        if packages.contains(&package) && find("systemctl").is_some() {
-            crate::shell::run(as_root("systemctl")?.args(["--quiet", "disable"]).args(services))?;
-        }
-    }
-    Ok(())
-}
-
-/// Script that runs `apt-get` without questions. It waits for another running apt, and starts no service of a new
-/// package.
-const APT: &str = r#"
-policy=/usr/sbin/policy-rc.d
-if [ ! -e $policy ]; then
-    trap 'rm -f $policy' EXIT
-    printf '#!/bin/sh\nexit 101\n' > $policy && chmod +x $policy
-fi
-DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 "$@""#;
-
-fn apt(args: &[&str]) -> Result<()> {
-    let mut command = as_root("sh")?;
-    let line = format!("apt-get {}", args.join(" "));
-    let status = command.args(["-c", APT, "sh"]).args(args).status()?;
-    ensure!(status.success(), "`{line}` failed: {status}");
-    Ok(())
 }
 
 /// Finds or installs a compiler for BPF: an installed one, else through rustup, else from Debian.
@@ -209,7 +141,7 @@ pub fn compiler() -> Result<Compiler> {
         }
     }
     if output_of("apt-cache", &["show", "rust-web-src"]).is_some_and(|text| !text.is_empty()) {
-        install_packages(&["rustc-web", "rust-web-src"])?;
+        packages::install(&DEBIAN_COMPILER)?;
     }
     Compiler::find()
 }

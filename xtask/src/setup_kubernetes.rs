@@ -7,6 +7,7 @@ use std::{env, fs};
 
 use anyhow::{Context as _, Result};
 
+use crate::packages::{self, Program};
 use crate::setup;
 use crate::shell::{find, run as run_command, target};
 
@@ -19,18 +20,20 @@ pub enum Source {
     Debian,
 }
 
-/// Programs that nodes need besides those for Docker, and their Debian packages.
-const NODES: [(&str, &str); 3] = [
-    ("conntrack", "conntrack"),
-    ("ipset", "ipset"),
-    ("/usr/lib/cni/portmap", "containernetworking-plugins"),
+/// Programs that nodes need besides those of every lab.
+pub const NODE_PROGRAMS: [Program; 5] = [
+    Program::new("containerd", "containerd"),
+    Program::new("runc", "runc"),
+    Program::new("conntrack", "conntrack"),
+    Program::new("ipset", "ipset"),
+    Program::new("/usr/lib/cni/portmap", "containernetworking-plugins"),
 ];
 /// Programs that build Debian's source package.
-const BUILDERS: [(&str, &str); 4] = [
-    ("go", "golang-go"),
-    ("rsync", "rsync"),
-    ("make", "make"),
-    ("dpkg-source", "dpkg-dev"),
+const BUILDERS: [Program; 4] = [
+    Program::new("go", "golang-go"),
+    Program::new("rsync", "rsync"),
+    Program::new("make", "make"),
+    Program::new("dpkg-source", "dpkg-dev"),
 ];
 /// Packages of conda-forge. Later kubelets refuse the containerd of Debian 12 and cgroups of version 1.
 const PACKAGES: [&str; 5] = [
@@ -44,7 +47,7 @@ const PACKAGES: [&str; 5] = [
 /// Installs the programs and selects them for the lab. Without `source`, an earlier selection remains. If there is
 /// none, conda-forge is tried first, then Debian.
 pub fn run(source: Option<Source>) -> Result<()> {
-    need_node_programs()?;
+    packages::install(&NODE_PROGRAMS)?;
     let link = target().join("kubernetes");
     let programs = match source {
         Some(source) => install(source)?,
@@ -57,14 +60,6 @@ pub fn run(source: Option<Source>) -> Result<()> {
     println!("  {:<28} {}", "Kubernetes", programs.display());
     fs::create_dir_all(target())?;
     setup::link(&programs, &link)
-}
-
-/// Installs the Debian packages that nodes need.
-pub fn need_node_programs() -> Result<()> {
-    let runtime = setup::DOCKER
-        .into_iter()
-        .filter(|(program, _)| *program != "dockerd");
-    setup::need(&runtime.chain(NODES).collect::<Vec<_>>())
 }
 
 /// Fills the cache of a source unless it is complete. Returns the directory with the programs.
@@ -109,7 +104,7 @@ pub(crate) fn from_conda_forge(directory: &Path, packages: &[&str]) -> Result<()
 }
 
 fn from_debian(directory: &Path) -> Result<()> {
-    setup::need(&BUILDERS)?;
+    packages::install(&BUILDERS)?;
     println!(
         "  building Kubernetes in {} (once; 15 minutes on two cores, 4 GB)",
         directory.display()

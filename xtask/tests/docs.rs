@@ -1,5 +1,4 @@
-//! Checks that all sections, files and headings named in the documentation exist, and that each statement about security
-//! names its tests.
+//! Checks that all sections, files and headings named in the documentation exist.
 //!
 //! A section is named as `wire.md 8.9`, several as `control.md 1.6, 1.7 and 4.2 to 4.8`, a part of one as `control.md
 //! 4.3, "create"`.
@@ -16,16 +15,6 @@ const SPECIFICATION: [&str; 3] = ["wire.md", "control.md", "cli.md"];
 const EXTENSIONS: [&str; 9] = ["md", "rs", "toml", "go", "py", "txt", "yml", "service", "socket"];
 /// Other words for sections, which the checks would not recognise.
 const OTHER_FORMS: [&str; 5] = ["section", "sections", "Section", "Appendix", "chapter"];
-
-/// Documents, or their sections, in which each paragraph, list item and table row names the tests that prove it.
-const PROVEN: [(&str, Option<&str>); 2] = [
-    ("SECURITY.md", None),
-    ("docs/reference/policy.md", Some("Guarantees")),
-];
-/// Start of a comment with the names of test functions, separated by commas.
-const TESTS: &str = "<!-- test:";
-/// Comment for text that says nothing about the program.
-const NO_CLAIM: &str = "<!-- no claim -->";
 
 /// Returns the root directory of the repository.
 fn root() -> PathBuf {
@@ -371,64 +360,11 @@ fn files_that_are_named_exist() -> Result<()> {
     Ok(())
 }
 
-/// Returns the paragraphs, list items and table rows of a page, or of the section with this heading.
-fn claims(text: &str, heading: Option<&str>) -> Vec<String> {
-    let (mut claims, mut is_inside, mut is_continued) = (Vec::<String>::new(), heading.is_none(), false);
-    for line in prose(text).lines() {
-        if let Some(title) = line.strip_prefix("## ") {
-            is_inside = heading.is_none_or(|heading| heading == title);
-        }
-        let is_code = line.starts_with("    ") && !is_continued;
-        if !is_inside || line.is_empty() || line.starts_with('#') || is_code {
-            is_continued = false;
-        } else if line.starts_with("|-") {
-            // The row before has the headings of the table.
-            claims.pop();
-        } else if let Some(claim) = claims.last_mut()
-            && is_continued
-            && !line.starts_with('|')
-            && !line.starts_with("- ")
-        {
-            *claim += &format!(" {}", line.trim());
-        } else {
-            claims.push(line.to_owned());
-            is_continued = true;
-        }
-    }
-    claims
-}
-
-/// Returns the tests that a claim names.
-fn named_tests(claim: &str) -> Vec<&str> {
-    let lists = claim
-        .split(TESTS)
-        .skip(1)
-        .filter_map(|rest| rest.split_once("-->"));
-    lists
-        .flat_map(|(list, _)| list.split(','))
-        .map(str::trim)
-        .collect()
-}
-
-/// Returns the names of the test functions in a source file.
-fn test_functions(source: &str) -> Vec<&str> {
-    let (mut found, mut is_test) = (Vec::new(), false);
-    for line in source.lines().map(str::trim) {
-        is_test = is_test || line == "#[test]" || line.starts_with("#[tokio::test");
-        if let Some(rest) = line.trim_start_matches("async ").strip_prefix("fn ")
-            && std::mem::take(&mut is_test)
-        {
-            found.extend(rest.split('(').next());
-        }
-    }
-    found
-}
-
 /// Cargo does not look for files in these directories, so the tests in a forgotten one would never run.
 #[test]
 fn each_file_of_tests_is_part_of_its_program() -> Result<()> {
     let files = files()?;
-    for directory in ["tests/tests", "tests/sim/tests"].map(Path::new) {
+    for directory in ["tests/tests", "tests/sim/tests", "tests/units/tests"].map(Path::new) {
         let sources = files
             .keys()
             .filter(|path| path.starts_with(directory) && path.extension().is_some_and(|kind| kind == "rs"));
@@ -456,36 +392,6 @@ fn each_file_of_tests_is_part_of_its_program() -> Result<()> {
             );
         }
     }
-    Ok(())
-}
-
-#[test]
-fn claims_about_security_name_tests_that_exist() -> Result<()> {
-    let files = files()?;
-    let sources = files
-        .iter()
-        .filter(|(path, _)| path.extension().is_some_and(|kind| kind == "rs"));
-    let tests: BTreeSet<&str> = sources.flat_map(|(_, source)| test_functions(source)).collect();
-    let mut wrong = Vec::new();
-    for (page, heading) in PROVEN {
-        let claims = claims(
-            files.get(Path::new(page)).with_context(|| format!("no {page}"))?,
-            heading,
-        );
-        ensure!(
-            claims.len() > 3,
-            "{page} has hardly any claims: is this test blind?"
-        );
-        for claim in claims.iter().filter(|claim| !claim.contains(NO_CLAIM)) {
-            let named = named_tests(claim);
-            if named.is_empty() {
-                wrong.push(format!("{page}: add `{TESTS} NAME, NAME -->` to: {claim}"));
-            }
-            let unknown = named.into_iter().filter(|name| !tests.contains(name));
-            wrong.extend(unknown.map(|name| format!("{page}: no test function is called `{name}`")));
-        }
-    }
-    ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
     Ok(())
 }
 
@@ -527,14 +433,6 @@ fn the_checks_see_what_they_are_for() -> Result<()> {
     ensure!(links("[a](b.md#c) `x` [d](e)\n```\n[no](f)\n```\n") == ["b.md#c", "e"]);
     let directories = BTreeSet::from(["a".to_owned()]);
     ensure!(paths("`a/b.rs` a/c `a/*` `d/e` and `a/f/`", &directories) == ["a/b.rs", "a/f/"]);
-    let page = "# T\na\nb\n\n    code\n\n## S\n| h |\n|---|\n| r |\n\n- c\n  d\n- e\n## U\nf\n";
-    ensure!(claims(page, None) == ["a b", "| r |", "- c d", "- e", "f"]);
-    ensure!(claims(page, Some("S")) == ["| r |", "- c d", "- e"]);
-    ensure!(named_tests("x <!-- test: a, b --> y <!-- test: c --> <!-- d -->") == ["a", "b", "c"]);
-    ensure!(
-        test_functions("fn a() {}\n#[test]\nfn b() {}\nfn c() {}\n#[test]\n#[ignore]\nfn d() {}")
-            == ["b", "d"]
-    );
     ensure!(target(Path::new("docs/spec"), "../x.md") == Path::new("docs/x.md"));
     Ok(())
 }

@@ -53,8 +53,6 @@ pub struct Chaos {
     pub hosts: u8,
     /// Duration of the actions.
     pub time: Duration,
-    /// Whether the test fails if pings are lost without a known fault. This should not be used on a busy machine.
-    pub strict: bool,
     /// Command that repeats the test run. It is printed after a failure.
     pub replay: String,
 }
@@ -166,7 +164,7 @@ impl Chaos {
             Ok(Some(after))
         })?;
         check::logs(lab)?;
-        let unexplained = self.check_pings(&world.ping_results, &world.known_faults)?;
+        let unexplained = check_pings(&world.ping_results, &world.known_faults)?;
         Ok(Summary {
             seed: self.seed,
             hosts: self.hosts,
@@ -181,30 +179,30 @@ impl Chaos {
             after,
         })
     }
+}
 
-    /// Returns the number of pings that were lost without a known fault. If `strict` is set, fails if a pair of hosts
-    /// has lost more than is tolerated.
-    fn check_pings(&self, ping_results: &[PingResult], known_faults: &KnownFaults) -> Result<usize> {
-        let mut total = 0;
-        for ping in ping_results {
-            let bad: Vec<&f64> = ping
-                .lost
-                .iter()
-                .filter(|at| !known_faults.explain(ping.pair, **at))
-                .collect();
-            ensure!(
-                !self.strict
-                    || bad.len() <= TOLERATED_LOSSES.max(ping.sent as usize * TOLERATED_LOSS_PERCENT / 100),
-                "h{} to h{}: {} of {} pings were lost without a known fault, {:.1} s to {:.1} s before the end",
-                ping.pair.0 + 1,
-                ping.pair.1 + 1,
-                bad.len(),
-                ping.sent,
-                pings::now() - bad.first().copied().copied().unwrap_or_default(),
-                pings::now() - bad.last().copied().copied().unwrap_or_default(),
-            );
-            total += bad.len();
-        }
-        Ok(total)
+/// Returns the number of pings that were lost without a known fault. Fails if a pair of hosts has lost more than is
+/// tolerated.
+fn check_pings(ping_results: &[PingResult], known_faults: &KnownFaults) -> Result<usize> {
+    ensure!(ping_results.iter().any(|ping| ping.sent > 0), "no ping was sent");
+
+    let mut total = 0;
+    for ping in ping_results {
+        let mut unexplained = ping.lost.clone();
+        unexplained.retain(|at| !known_faults.explain(ping.pair, *at));
+
+        let tolerated = TOLERATED_LOSSES.max(ping.sent as usize * TOLERATED_LOSS_PERCENT / 100);
+        ensure!(
+            unexplained.len() <= tolerated,
+            "h{} to h{}: {} of {} pings were lost without a known fault, {:.1} s to {:.1} s before the end",
+            ping.pair.0 + 1,
+            ping.pair.1 + 1,
+            unexplained.len(),
+            ping.sent,
+            pings::now() - unexplained.first().copied().unwrap_or_default(),
+            pings::now() - unexplained.last().copied().unwrap_or_default(),
+        );
+        total += unexplained.len();
     }
+    Ok(total)
 }

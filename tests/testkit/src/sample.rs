@@ -1,4 +1,4 @@
-//! Recorded samples of the frozen formats (tests/data/README.md): text files with one `KEY = VALUE` in each line.
+//! Recorded samples of the versioned formats (tests/data/README.md): text files with one `KEY = VALUE` in each line.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -9,7 +9,7 @@ use weave_tests::lab::{Container, Host, Lab, Plan, netns};
 use weave_tests::process::{self, LIMIT};
 
 use crate::shell::{heading, rerun_as_root};
-use crate::{demo_docker, setup};
+use crate::{demo_docker, packages, setup};
 
 const NEXT: &str = "  cargo xtask demo --docker        Docker containers on two hosts
   cargo xtask demo --map           a small shop, with its flows and its map
@@ -19,9 +19,8 @@ For real hosts, see docs/tutorials/getting-started.md.";
 /// Runs the demo. Fails if any step fails.
 pub fn run(docker: bool, kubernetes: bool, map: bool, built: bool) -> Result<()> {
     if !built {
-        setup::need(&[("busybox", "busybox-static")])?;
         if docker {
-            setup::need_docker()?;
+            packages::install(&setup::DOCKER)?;
         }
         if kubernetes {
             setup::run(setup::Detail::Changes)?;

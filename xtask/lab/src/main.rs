@@ -15,7 +15,8 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use xtask::{setup, shell};
+use xtask::packages::AssumeYes;
+use xtask::{packages, setup, shell};
 
 #[derive(Parser)]
 #[command(
@@ -26,6 +27,8 @@ use xtask::{setup, shell};
 struct Cli {
     #[command(subcommand)]
     task: Task,
+    #[command(flatten)]
+    assume_yes: AssumeYes,
 }
 
 #[derive(Subcommand)]
@@ -56,7 +59,7 @@ enum Task {
     Judge(kubernetes::judge::ConformanceSuite),
     /// Simulate many peers on a bad virtual network; fails if they do not agree in the end
     Sim(sim::Args),
-    /// Measure against the native path, the kernel's VXLAN, wireguard-go and Nebula; table and target/bench.json
+    /// Measure against the native path, the kernel's VXLAN, WireGuard and Nebula; table and target/bench.json
     Bench {
         #[command(flatten)]
         arguments: bench::Arguments,
@@ -114,7 +117,10 @@ enum BenchCommand {
 }
 
 fn main() -> ExitCode {
-    let result = match Cli::parse().task {
+    let cli = Cli::parse();
+    cli.assume_yes.apply();
+
+    let result = match cli.task {
         Task::Demo {
             docker,
             kubernetes,

@@ -12,6 +12,7 @@ use weave_tests::{policy, reachability};
 
 use crate::released::ensure_release_build_as_root;
 use crate::shell::heading;
+use xtask::test::{Results, Tier};
 
 /// Number of simulated clusters that a hostile member attacks.
 const HOSTILE_SEEDS: usize = 200;
@@ -69,7 +70,7 @@ pub fn run(args: &Args) -> Result<()> {
     let wanted = |part| args.only.is_none_or(|only| only == part);
     let needs_package = wanted(Part::Packaged) || wanted(Part::Steady);
     if needs_package && !args.hostile && !args.built {
-        xtask::test::tools::install(xtask::test::Tier::First)?;
+        xtask::test::tools::install(&mut Results::new(true), Tier::First)?;
         // This program makes the package.
         xtask::build::program("xtask")?;
     }
@@ -144,7 +145,6 @@ fn chaos(args: &Args) -> Result<()> {
         seed,
         hosts: *hosts,
         time: Duration::from_secs_f64(minutes * 60.0),
-        strict: true,
         replay: format!("cargo xtask soak --only chaos --minutes {minutes} --hosts {hosts} --seed {seed}"),
     };
     let lab = chaos.plan().build("chaos")?;

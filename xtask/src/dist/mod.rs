@@ -6,6 +6,7 @@ mod packages;
 mod place;
 mod sbom;
 mod signing;
+mod tools;
 mod tree;
 
 use std::fs;
@@ -15,7 +16,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use place::Place;
-use signing::SigningKey;
+use signing::PublicKey;
 use weave_image::{sha256, tar};
 
 use crate::build;
@@ -29,8 +30,8 @@ const IMAGE_SUITE: &str = "bookworm";
 /// Options of `cargo xtask dist`.
 #[derive(Debug, Default, clap::Args)]
 #[command(
-    after_help = "Examples:\n  cargo xtask dist\n  cargo xtask dist --arch amd64 deb image\n  \
-    cargo xtask dist --place https://example.org/weave --sign-key ~/.ssh/weave-release"
+    after_help = "Examples:\n  cargo xtask dist\n  cargo xtask dist deb --arch amd64\n  \
+    cargo xtask dist --place https://example.org/weave --public-key ~/.ssh/weave-release.pub"
 )]
 pub struct Arguments {
     /// Kinds of files [default: all]
@@ -41,9 +42,9 @@ pub struct Arguments {
     /// Address at which downloads and images will be published; install.sh, chart and manifest then refer to it
     #[arg(long, value_name = "URL")]
     place: Option<Place>,
-    /// Private SSH key that signs SHA256SUMS; install.sh then requires that signature
+    /// Public half of the SSH key with which you will sign SHA256SUMS; install.sh then requires that signature
     #[arg(long, value_name = "FILE")]
-    sign_key: Option<PathBuf>,
+    public_key: Option<PathBuf>,
     /// Directory for the files [default: target/dist]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
@@ -53,6 +54,24 @@ pub struct Arguments {
     /// Revision of the .deb and the .rpm
     #[arg(long, value_name = "NUMBER")]
     revision: Option<u32>,
+}
+
+impl Arguments {
+    fn wants(&self, kind: Kind) -> bool {
+        self.kinds.is_empty() || self.kinds.contains(&kind)
+    }
+
+    /// Returns whether all files are built as they are published. Only then is the .deb checked with lintian, which few
+    /// systems besides Debian have.
+    fn is_full_release(&self) -> bool {
+        self.kinds.is_empty() && self.program.is_none()
+    }
+
+    fn architectures(&self) -> Vec<Arch> {
+        let mut architectures = Arch::value_variants().to_vec();
+        architectures.retain(|arch| self.arch.is_empty() || self.arch.contains(arch));
+        architectures
+    }
 }
 
 /// Kind of file in a release.
@@ -72,7 +91,9 @@ enum Kind {
 
 /// Builds the files of a release.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    let key = arguments.sign_key.as_deref().map(SigningKey::open).transpose()?;
+    let key = arguments.public_key.as_deref().map(PublicKey::read).transpose()?;
+    tools::check(arguments)?;
+
     let out = std::path::absolute(arguments.out.clone().unwrap_or_else(|| target().join("dist")))?;
     if arguments.out.is_none() {
         let _missing = fs::remove_dir_all(&out);
@@ -101,15 +122,17 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     }
     let checksums = out.join("SHA256SUMS");
     fs::write(&checksums, sums)?;
-    key.map_or(Ok(()), |key| key.sign(&checksums))
+
+    if key.is_some() {
+        println!("Next, sign the checksums: {}", signing::command(&checksums));
+    }
+    Ok(())
 }
 
-fn make(arguments: &Arguments, key: Option<&SigningKey>, work: &Path, out: &Path) -> Result<()> {
-    let wants = |kind| arguments.kinds.is_empty() || arguments.kinds.contains(&kind);
+fn make(arguments: &Arguments, key: Option<&PublicKey>, work: &Path, out: &Path) -> Result<()> {
     let place = arguments.place.clone().unwrap_or_default();
     let program_for = |arch| arguments.program.clone().map_or_else(|| build::release(arch), Ok);
-    let mut architectures = Arch::value_variants().to_vec();
-    architectures.retain(|arch| arguments.arch.is_empty() || arguments.arch.contains(arch));
+    let architectures = arguments.architectures();
     let crates = architectures.iter().copied().map(crates::contained);
     let crates = crates.collect::<Result<Vec<_>>>()?;
     let notices = licences::notices(crates.iter().flatten())?;
@@ -132,7 +155,7 @@ fn make(arguments: &Arguments, key: Option<&SigningKey>, work: &Path, out: &Path
         let name = format!("weave-{VERSION}-linux-{arch}");
         let sbom = sbom::document(&program, arch, crates)?;
         fs::write(out.join(format!("{name}.cdx.json")), sbom)?;
-        if wants(Kind::Archive) {
+        if arguments.wants(Kind::Archive) {
             files.write(&directory.join(&name), "/usr/local")?;
             let archive = out.join(format!("{name}.tar.gz"));
             tar(&directory, &[&name], &archive)?;
@@ -144,20 +167,23 @@ fn make(arguments: &Arguments, key: Option<&SigningKey>, work: &Path, out: &Path
             revision: arguments.revision.unwrap_or(1),
             files: &files,
         };
-        if wants(Kind::Deb) {
-            package.deb(out, arguments.program.is_none())?;
+        if arguments.wants(Kind::Deb) {
+            let file = package.deb(out, arguments.program.is_none())?;
+            if arguments.is_full_release() {
+                packages::lint_deb(&file)?;
+            }
         }
-        if wants(Kind::Rpm) {
+        if arguments.wants(Kind::Rpm) {
             package.rpm(out)?;
         }
         let (plugin, rootfs) = (
             directory.join("weave-plugin"),
             directory.join("weave-plugin/rootfs"),
         );
-        if wants(Kind::Image) || wants(Kind::Plugin) {
+        if arguments.wants(Kind::Image) || arguments.wants(Kind::Plugin) {
             root_file_system(&rootfs, &files, arch, work)?;
         }
-        if wants(Kind::Image) {
+        if arguments.wants(Kind::Image) {
             let to = out.join(format!("weave-{VERSION}-image-{arch}.tar"));
             weave_image::archive(
                 &rootfs,
@@ -167,7 +193,7 @@ fn make(arguments: &Arguments, key: Option<&SigningKey>, work: &Path, out: &Path
                 &to,
             )?;
         }
-        if wants(Kind::Plugin) {
+        if arguments.wants(Kind::Plugin) {
             weave_image::add_plugin_config(&plugin)?;
             tar(
                 &directory,
@@ -176,14 +202,14 @@ fn make(arguments: &Arguments, key: Option<&SigningKey>, work: &Path, out: &Path
             )?;
         }
     }
-    if wants(Kind::Archive) {
+    if arguments.wants(Kind::Archive) {
         let script = template("install.sh")?
             .replace("@URL@", &place.downloads)
-            .replace("@KEY@", key.map_or("", |key| &key.public))
+            .replace("@KEY@", key.map_or("", PublicKey::as_str))
             .replace("@CHECKSUMS@", archives.trim_end());
         fs::write(out.join("install.sh"), script)?;
     }
-    if wants(Kind::Chart) {
+    if arguments.wants(Kind::Chart) {
         chart(&place, work, out)?;
     }
     Ok(())

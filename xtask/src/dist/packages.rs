@@ -8,7 +8,6 @@ use anyhow::Result;
 
 use super::tree::{Sources, write_file};
 use super::{VERSION, template};
-use crate::setup;
 use crate::shell::{output_of, root, run};
 use crate::vm::Arch;
 
@@ -34,9 +33,8 @@ pub struct Package<'a> {
 }
 
 impl Package<'_> {
-    /// Writes the .deb into `out`. That of a release is well compressed, and checked by lintian.
-    pub fn deb(&self, out: &Path, is_release: bool) -> Result<()> {
-        setup::need(&[("dpkg-deb", "dpkg")])?;
+    /// Writes the .deb into `out`, and returns its path. That of a release is well compressed.
+    pub fn deb(&self, out: &Path, is_release: bool) -> Result<PathBuf> {
         let tree = self.write_tree("deb")?;
         for (name, path) in [
             ("control", "DEBIAN/control"),
@@ -56,18 +54,11 @@ impl Package<'_> {
         run(tool("dpkg-deb")
             .args(["--root-owner-group", compression, "--build"])
             .args([&tree, &file]))?;
-        if is_release {
-            setup::need(&[("lintian", "lintian")])?;
-            run(Command::new("lintian")
-                .args(["--allow-root", "--fail-on=error"])
-                .arg(file))?;
-        }
-        Ok(())
+        Ok(file)
     }
 
     /// Writes the .rpm into `out`.
     pub fn rpm(&self, out: &Path) -> Result<()> {
-        setup::need(&[("rpmbuild", "rpm")])?;
         let tree = self.write_tree("rpm")?;
         // RPM's distributions look elsewhere for the completions of zsh.
         let zsh = tree.join("usr/share/zsh");
@@ -118,6 +109,13 @@ impl Package<'_> {
             .replace("@MAINTAINER@", &maintainer())
             .replace("@DATE@", &date))
     }
+}
+
+/// Checks a .deb against Debian's policy.
+pub fn lint_deb(file: &Path) -> Result<()> {
+    run(Command::new("lintian")
+        .args(["--allow-root", "--fail-on=error"])
+        .arg(file))
 }
 
 /// Returns a command that dates its files by the last commit, so that a build can be reproduced.

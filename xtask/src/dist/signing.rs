@@ -1,40 +1,45 @@
-//! Signs the checksums of a release with an SSH key, because nearly every host has `ssh-keygen` to verify them.
+//! The publisher's SSH key, which signs the checksums of a release. Nearly every host has `ssh-keygen` to verify them.
+//!
+//! A build runs the scripts of hundreds of crates, so it gets only the public key. The publisher signs afterwards.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::fs;
+use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 
-use crate::setup;
-use crate::shell::{run, stdout_of};
-
-/// Purpose of the signature, so that nothing else that the key has signed passes for a release. `install.sh` has it too.
+/// Purpose of the signature, so that nothing else that the key has signed passes for a release. `install.sh` and the
+/// release workflow have it too.
 const NAMESPACE: &str = "weave-release";
+/// Beginnings of the names of OpenSSH's key types.
+const KEY_TYPES: [&str; 3] = ["ssh-", "ecdsa-", "sk-"];
 
-/// Key of the publisher.
-pub struct SigningKey {
-    file: PathBuf,
-    /// Type and value of the public key, without its comment.
-    pub public: String,
+/// Type and value of a public SSH key, without its comment.
+pub struct PublicKey(String);
+
+impl PublicKey {
+    /// Reads a file such as `id_ed25519.pub`.
+    pub fn read(file: &Path) -> Result<Self> {
+        let text = fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+
+        let mut words = text.split_whitespace();
+        match (words.next(), words.next()) {
+            (Some(kind), Some(value)) if KEY_TYPES.iter().any(|start| kind.starts_with(start)) => {
+                Ok(Self(format!("{kind} {value}")))
+            }
+            _ => bail!("--public-key needs a public SSH key: the .pub file from 'ssh-keygen -t ed25519'"),
+        }
+    }
+
+    /// Returns the key as it appears in OpenSSH's files.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
 }
 
-impl SigningKey {
-    /// Reads a private key. `ssh-keygen` asks for its passphrase, if it has one.
-    pub fn open(file: &Path) -> Result<Self> {
-        setup::need(&[("ssh-keygen", "openssh-client")])?;
-        let line = stdout_of(Command::new("ssh-keygen").args(["-y", "-f"]).arg(file))
-            .context("--sign-key needs a private SSH key, such as one from 'ssh-keygen -t ed25519'")?;
-        Ok(Self {
-            file: file.to_owned(),
-            public: Vec::from_iter(line.split_whitespace().take(2)).join(" "),
-        })
-    }
-
-    /// Writes the signature of a file to `FILE.sig`.
-    pub fn sign(&self, file: &Path) -> Result<()> {
-        run(Command::new("ssh-keygen")
-            .args(["-Y", "sign", "-n", NAMESPACE, "-f"])
-            .arg(&self.file)
-            .arg(file))
-    }
+/// Returns the shell command that writes the signature of a file to `FILE.sig`.
+pub fn command(file: &Path) -> String {
+    format!(
+        "ssh-keygen -Y sign -n {NAMESPACE} -f PRIVATE_KEY {}",
+        file.display()
+    )
 }

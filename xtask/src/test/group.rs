@@ -1,6 +1,6 @@
 //! Groups of end-to-end tests, which are run again on another kernel or engine. A group's name works like that of a test.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use super::binaries::Test;
 
@@ -15,25 +15,33 @@ pub struct Group {
 
 /// Name of the short group for the oldest kernel, and for the table of kernels.
 pub const SMOKE: &str = "smoke";
+/// Name of the group that the gate runs in a virtual machine.
+pub const ESP_AND_VERIFIER: &str = "esp-and-verifier";
 
-const GROUPS: [Group; 4] = [
+const GROUPS: [Group; 5] = [
+    Group {
+        name: ESP_AND_VERIFIER,
+        members: &[
+            "esp::traffic_is_esp_in_all_lanes",
+            "kernel::each_program_is_cheap_to_verify",
+        ],
+        has_all_datapaths: false,
+    },
     Group {
         name: SMOKE,
         members: &[
-            "kernel",
+            "kernel::the_programs_load_and_carry_traffic",
             "esp::nothing_is_in_clear_from_launch_to_reset",
             "ovs::a_host_without_bpf_uses_open_vswitch",
         ],
         has_all_datapaths: false,
     },
-    // The main tests of the datapaths that a developer's kernel may lack.
+    // The other main tests of the datapaths that a developer's kernel may lack.
     Group {
         name: "core-datapaths",
         members: &[
-            "kernel::each_program_is_cheap_to_verify",
             "esp::keys_and_the_password_change_without_a_lost_packet",
             "esp::other_programs_cannot_turn_the_encryption_off",
-            "esp::traffic_is_esp_in_all_lanes",
             "esp::unencrypted_packets_from_the_address_of_a_neighbour_are_refused",
             "netkit::containers_on_netkit_skip_the_queue_and_keep_every_check",
             "ovs::flows_outlive_the_daemon_and_are_repaired",
@@ -80,8 +88,28 @@ impl Group {
 
     fn contains(&self, test: &Test) -> bool {
         let needs_datapath = test.requirements.iter().any(|one| one.is_datapath());
-        self.has_all_datapaths && needs_datapath || self.members.iter().any(|name| test.matches(name))
+        (self.has_all_datapaths && needs_datapath) || self.members.iter().any(|name| test.matches(name))
     }
+}
+
+/// Returns whether a test has this name, or is in the group, crate or module with this name.
+pub fn is_selected(test: &Test, name: &str) -> bool {
+    match Group::named(name) {
+        Some(group) => group.contains(test),
+        None => test.matches(name),
+    }
+}
+
+/// Checks that a name, or each member of the group with that name, matches a test.
+pub fn check_exists(tests: &[Test], name: &str) -> Result<()> {
+    let names = Group::named(name).map_or(std::slice::from_ref(&name), |group| group.members);
+    for name in names {
+        ensure!(
+            tests.iter().any(|test| test.matches(name)),
+            "no test is called {name}"
+        );
+    }
+    Ok(())
 }
 
 /// Returns the tests that `name` selects: a group, crate, module or test.
@@ -89,17 +117,7 @@ impl Group {
 /// # Errors
 /// If the name, or a member of the group, matches no test.
 pub fn select(mut tests: Vec<Test>, name: &str) -> Result<Vec<Test>> {
-    let group = Group::named(name);
-    let names = group.map_or(std::slice::from_ref(&name), |group| group.members);
-    for name in names {
-        ensure!(
-            tests.iter().any(|test| test.matches(name)),
-            "no test is called {name}; a new file needs a `mod` line in the main.rs beside it"
-        );
-    }
-    match group {
-        Some(group) => tests.retain(|test| group.contains(test)),
-        None => tests.retain(|test| test.matches(name)),
-    }
+    check_exists(&tests, name).context("a new file needs a `mod` line in the main.rs beside it")?;
+    tests.retain(|test| is_selected(test, name));
     Ok(tests)
 }

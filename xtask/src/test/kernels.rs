@@ -7,7 +7,7 @@ use std::{fs, thread};
 use anyhow::{Context, Result, anyhow, ensure};
 
 use super::binaries::{END_TO_END, Test};
-use super::group::{self, Group, SMOKE};
+use super::group::{self, ESP_AND_VERIFIER, Group, SMOKE};
 use super::nextest::Build;
 use super::requirement::Requirement;
 use super::results::{Finished, Outcome};
@@ -27,8 +27,7 @@ const TABLE: &str = "docs/reference/kernels.md";
 
 /// Runs the tests selected by `name`, or all end-to-end tests, on each kernel. With `table`, runs the smoke group
 /// instead, and writes the results into the rows of these kernels in `TABLE`.
-pub fn run(kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) -> Results {
-    let mut results = Results::default();
+pub fn run(results: &mut Results, kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) {
     let name = if table { Some(SMOKE) } else { name };
     for kernel in kernels {
         let mut run = Run {
@@ -44,7 +43,6 @@ pub fn run(kernels: &[Kernel], arch: Arch, name: Option<&str>, table: bool) -> R
             Ok(())
         });
     }
-    results
 }
 
 /// Tests on one kernel.
@@ -73,9 +71,10 @@ impl Run {
         // Runs on other kernels install the same programs, and write the same files.
         let preparation = fs::File::create(target().join("kernel-tests.lock"))?;
         preparation.lock()?;
-        tools::install(Tier::Second)?;
+        let is_for_gate = name == Some(ESP_AND_VERIFIER);
+        tools::install(results, if is_for_gate { Tier::Gate } else { Tier::Nightly })?;
         let guest = Guest::prepare(kernel, arch)?;
-        if name != Some(SMOKE) {
+        if !is_for_gate && name != Some(SMOKE) {
             unpack_open_vswitch()?;
         }
         self.features.push(("release".to_owned(), guest.release.clone()));
@@ -104,6 +103,7 @@ impl Run {
         let tests = results.runnable(tests, |requirement| match requirement {
             // These are too slow in an emulated machine.
             Requirement::Kubernetes | Requirement::WholeMachines | Requirement::PreviousRelease => false,
+            Requirement::ReferenceKernel => kernel == Kernel::Trixie,
             // The kernels are known, so a test of a group fails if anything else is missing.
             Requirement::Netkit if is_group => kernel.has_netkit(),
             _ if is_group => true,
@@ -148,10 +148,10 @@ impl Run {
                 done.push((index, (result, output)));
             }
         };
-        // A machine often waits, so there is one more than there are processors.
+        // A machine often waits, so there is one more than there are processors. A single test isn't worth a boot.
         let machines = (thread::available_parallelism()?.get() + 1)
             .min(MAX_MACHINES)
-            .min(tests.len());
+            .min(tests.len().div_ceil(2));
         thread::scope(|scope| {
             let others: Vec<_> = (1..machines).map(|_| scope.spawn(|| work(None))).collect();
             let mut done = work(Some(first))?;

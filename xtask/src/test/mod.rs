@@ -14,11 +14,10 @@ mod two_machines;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
-use std::thread::{self, JoinHandle};
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 
-use crate::shell::{as_root, stdout_of};
+use crate::shell::{as_root, cargo, stdout_of};
 use crate::vm::Arch;
 use crate::{build, setup, setup_kubernetes};
 use binaries::{END_TO_END, Test};
@@ -40,28 +39,25 @@ pub enum Scope<'a> {
     Named(&'a str),
 }
 
-/// Runs tests. Only a failed build stops the run.
-pub fn run(scope: Scope) -> Results {
-    let mut results = Results::default();
-    let mut installation = None;
-    if let Scope::Tier(tier) = scope {
-        // sudo asks for its password here, and not in the middle of the compiler's output.
-        let has_root = is_met(Requirement::Root);
-        results.stage("Setup", |_| {
-            setup::linker(&setup::compiler()?)?;
-            setup::nextest()
-        });
-        if has_root {
-            installation = Some(thread::spawn(move || tools::install(tier)));
-        }
+/// Runs tests, and adds their outcomes to `results`. Only a failed setup or build stops the run.
+pub fn run(results: &mut Results, scope: Scope) {
+    if let Scope::Tier(tier) = scope
+        && results.stage("Setup", |results| set_up(results, tier)).is_none()
+    {
+        return;
     }
-    let built = results.stage("Build", |results| build_tests(results, scope));
-    if let Some(job) = installation {
-        results.stage("Rest of the setup", |_| join(job));
-    }
-    let Some((build, tests)) = built else {
-        return results;
+
+    let Some((build, tests)) = results.stage("Build", |results| build_tests(results, scope)) else {
+        return;
     };
+
+    // rustdoc reads every library again to find the few examples, which is too slow for the gate.
+    if scope == Scope::Tier(Tier::Nightly) {
+        results.stage("Examples in doc comments", |_| {
+            stdout_of(cargo().args(["test", "--quiet", "--workspace", "--doc", "--locked"]))
+        });
+    }
+
     let (privileged, unprivileged): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::needs_root);
     let (kubernetes, privileged): (Vec<_>, Vec<_>) = privileged
         .into_iter()
@@ -81,11 +77,16 @@ pub fn run(scope: Scope) -> Results {
             run_tests(results, kubernetes, "kubernetes")
         });
     }
-    results
 }
 
-fn join(job: JoinHandle<Result<()>>) -> Result<()> {
-    job.join().map_err(|_| anyhow!("a thread has panicked"))?
+/// Installs all tools before the build, so that a question or a missing package doesn't come after minutes.
+fn set_up(results: &mut Results, tier: Tier) -> Result<()> {
+    if is_met(Requirement::Root) {
+        tools::install(results, tier)?;
+    }
+
+    setup::linker(&setup::compiler()?)?;
+    setup::nextest().map(drop)
 }
 
 /// Returns whether this machine meets a requirement.
@@ -163,7 +164,7 @@ fn run_tests(
     };
     let is_named = matches!(scope, Scope::Named(_));
     if is_named && !requirements.is_empty() {
-        tools::install(tests.iter().map(Tier::of).max().unwrap_or(Tier::First))?;
+        tools::install(results, tests.iter().map(Tier::of).max().unwrap_or(Tier::First))?;
         for build in requirements.into_iter().filter_map(Requirement::build) {
             build()?;
         }
@@ -171,12 +172,7 @@ fn run_tests(
     let tests = results.runnable(tests, |requirement| {
         (is_named || requirement.build().is_none()) && is_met(requirement)
     });
-    // A newcomer's machine may lack these. No other run may pass without them, as it would test next to nothing.
-    if scope != Scope::Tier(Tier::First) {
-        for requirement in [Requirement::Root, Requirement::Bpf] {
-            ensure!(!results.lacks(requirement), "these tests need {requirement}");
-        }
-    }
+
     if tests.is_empty() {
         ensure!(
             !results.tests.is_empty(),

@@ -21,6 +21,8 @@ pub enum Requirement {
     Esp,
     Netkit,
     OpenVswitch,
+    /// The virtual machine with Linux 6.12, for limits that differ from kernel to kernel.
+    ReferenceKernel,
     Kubernetes,
     Helm,
     Cnitool,
@@ -38,12 +40,13 @@ pub enum Requirement {
 }
 
 impl Requirement {
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 20] = [
         Self::Root,
         Self::Bpf,
         Self::Esp,
         Self::Netkit,
         Self::OpenVswitch,
+        Self::ReferenceKernel,
         Self::Kubernetes,
         Self::Helm,
         Self::Cnitool,
@@ -81,6 +84,7 @@ impl Requirement {
             Self::Esp => "ESP",
             Self::Netkit => "netkit",
             Self::OpenVswitch => "Open vSwitch",
+            Self::ReferenceKernel => "the reference kernel",
             Self::Kubernetes => "Kubernetes",
             Self::Helm => "Helm",
             Self::Cnitool => "cnitool",
@@ -101,6 +105,14 @@ impl Requirement {
     /// Returns whether this is a feature of the kernel. Virtual machines run such tests.
     pub fn is_datapath(self) -> bool {
         matches!(self, Self::Esp | Self::Netkit | Self::OpenVswitch)
+    }
+
+    /// Returns whether even a strict run may skip tests for lack of this: it depends on the kernel, or on a long build
+    /// that has its own stage. The setup should have provided anything else.
+    pub fn may_be_missing(self) -> bool {
+        let depends_on_kernel =
+            self.is_datapath() || matches!(self, Self::ReferenceKernel | Self::LegacyIptables);
+        depends_on_kernel || self.build().is_some()
     }
 
     /// Returns the long build that meets this requirement. Its tests run only by name, each as a stage of `qualify`.
@@ -132,6 +144,7 @@ impl Requirement {
             // netkit exists since Linux 6.7, but works as a bridge port only since 6.10.
             Self::Netkit => r"ip link add probe type netkit && ! uname -r | grep '^6\.[789]\.'",
             Self::OpenVswitch => "genl ctrl get name ovs_datapath",
+            Self::ReferenceKernel => "false",
             Self::Kubernetes => &built("kubernetes"),
             Self::Helm => &built("kubernetes/helm"),
             Self::Cnitool => &built("tools/cnitool"),
@@ -156,6 +169,7 @@ impl Requirement {
             Self::Root => "run as root, or as a user who may use sudo",
             Self::Bpf => "run outside a container, on a kernel with CONFIG_BPF_SYSCALL",
             Self::Esp | Self::Netkit | Self::OpenVswitch => "cargo xtask test --kernel 6.12 datapaths",
+            Self::ReferenceKernel => "cargo xtask test --kernel 6.12 esp-and-verifier",
             Self::Kubernetes => "cargo xtask test kubernetes",
             Self::Helm => "cargo xtask setup --kubernetes=conda-forge",
             Self::Schemathesis => "run the tests with access to PyPI",

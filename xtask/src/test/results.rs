@@ -10,6 +10,7 @@ use anyhow::Result;
 use super::binaries::Test;
 use super::requirement::Requirement;
 use super::tier::Tier;
+use crate::packages::Declined;
 use crate::shell::heading;
 
 /// Number of slow tests in the summary.
@@ -39,6 +40,10 @@ pub struct Finished {
 /// Results of all stages and tests.
 #[derive(Default)]
 pub struct Results {
+    /// Whether a missing tool fails the run.
+    is_strict: bool,
+    /// Errors of the tools that could not be installed.
+    missing_tools: Vec<String>,
     stages: Vec<Finished>,
     pub tests: Vec<Finished>,
     skipped: BTreeMap<Requirement, Vec<String>>,
@@ -47,6 +52,29 @@ pub struct Results {
 }
 
 impl Results {
+    /// Starts a run. A strict one fails if a tool is missing; any other lists the tests that it has left out.
+    pub fn new(is_strict: bool) -> Self {
+        Self {
+            is_strict,
+            ..Self::default()
+        }
+    }
+
+    /// Takes the result of installing a tool that only some checks need.
+    ///
+    /// # Errors
+    /// If that has failed, and the run is strict or the user has declined.
+    pub fn optional(&mut self, installation: Result<()>) -> Result<()> {
+        match installation {
+            Err(error) if !self.is_strict && !error.is::<Declined>() => {
+                println!("  left out: {error:#}");
+                self.missing_tools.push(format!("{error:#}"));
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
     /// Runs a stage and records its time. Returns `None` if it fails.
     pub fn stage<T>(&mut self, name: &str, stage: impl FnOnce(&mut Self) -> Result<T>) -> Option<T> {
         heading(name);
@@ -78,11 +106,6 @@ impl Results {
         tests
     }
 
-    /// Returns whether a test was skipped for lack of this requirement.
-    pub fn lacks(&self, requirement: Requirement) -> bool {
-        self.skipped.contains_key(&requirement)
-    }
-
     /// Returns the tests whose requirements are met, and records the others as skipped.
     pub fn runnable(&mut self, tests: Vec<Test>, mut is_met: impl FnMut(Requirement) -> bool) -> Vec<Test> {
         let mut probed = BTreeMap::new();
@@ -90,11 +113,24 @@ impl Results {
         for test in tests {
             let mut requirements = test.requirements.iter().copied();
             match requirements.find(|&one| !*probed.entry(one).or_insert_with(|| is_met(one))) {
-                Some(lacking) => self.skipped.entry(lacking).or_default().push(test.name()),
+                Some(lacking) => self.skip(test.name(), lacking),
                 None => runnable.push(test),
             }
         }
         runnable
+    }
+
+    /// Records a test that cannot run. A strict run counts it as failed if the setup should have prevented that.
+    fn skip(&mut self, test: String, lacking: Requirement) {
+        if self.is_strict && !lacking.may_be_missing() {
+            self.tests.push(Finished {
+                name: format!("{test}, which needs {lacking}"),
+                outcome: Outcome::Failed,
+                time: Duration::ZERO,
+            });
+        } else {
+            self.skipped.entry(lacking).or_default().push(test);
+        }
     }
 
     /// Records the results of tests that have run side by side. `passes_alone` repeats the test with that index, which
@@ -133,6 +169,9 @@ impl Results {
         if self.tests.len() > SLOWEST {
             println!("Slowest tests:");
             self.tests.iter().take(SLOWEST).for_each(print_time);
+        }
+        for error in &self.missing_tools {
+            println!("Not installed: {error}");
         }
         for (requirement, names) in &self.skipped {
             println!("Skipped for lack of {requirement}: {}", names.len());
@@ -176,6 +215,25 @@ impl Results {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failed_download_fails_only_a_strict_run() {
+        for (is_strict, expected) in [(false, ExitCode::SUCCESS), (true, ExitCode::FAILURE)] {
+            let mut download = Results::new(is_strict);
+            download.stage("Setup", |results| {
+                results.optional(Err(anyhow::anyhow!("no mirror")))
+            });
+            assert_eq!(download.summarize(true), expected);
+
+            let mut missing_tool = Results::new(is_strict);
+            missing_tool.skip("compose".to_owned(), Requirement::Compose2);
+            assert_eq!(missing_tool.summarize(true), expected);
+
+            let mut missing_kernel_feature = Results::new(is_strict);
+            missing_kernel_feature.skip("esp".to_owned(), Requirement::Esp);
+            assert_eq!(missing_kernel_feature.summarize(true), ExitCode::SUCCESS);
+        }
+    }
 
     #[test]
     fn a_repeated_test_fails_the_run_unless_flaky_ones_are_allowed_and_few() {

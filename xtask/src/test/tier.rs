@@ -2,28 +2,31 @@
 
 use std::fmt;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result};
 
 use super::binaries::{END_TO_END, Test};
+use super::group;
 
-/// Set of tests that one command runs. Each command also runs the tiers before its own.
+/// Set of tests that one command runs. Each test is in exactly one tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Tier {
     /// Unit and BPF tests, a few simulations, and the claims of README and the tutorial: `cargo xtask test`
     First,
-    /// All other tests that are run before a change goes in: `.ci/run`
-    Second,
-    /// The long tests that are run before a release: `cargo xtask qualify`
-    Third,
+    /// A fixed choice of other tests, which `.ci/run` adds before a merge
+    Gate,
+    /// All other tests, apart from the longest: `cargo xtask qualify nightly`
+    Nightly,
+    /// The longest tests, and those with large downloads: `cargo xtask qualify release`
+    Release,
 }
 
-/// Tiers by the name of a test, module, test program or crate. The last line that matches a test counts, and a test without
+/// Tiers by the name of a test, module, group, test program or crate. The last line that matches a test counts, and a test without
 /// any is in the first tier.
 #[rustfmt::skip]
 const DECLARATIONS: &[(&str, Tier)] = &[
-    (END_TO_END, Tier::Second),
-    ("alerts", Tier::Second),
-    ("weave-sim", Tier::Second),
+    (END_TO_END, Tier::Nightly),
+    ("alerts", Tier::Nightly),
+    ("weave-sim", Tier::Nightly),
     // One seed of everything together, and the short simulations.
     ("sim_cluster::runs_with_the_same_seed_are_identical", Tier::First),
     ("sim_addresses", Tier::First),
@@ -50,46 +53,52 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("nat::a_relay_never_has_the_plain_text", Tier::First),
     ("e2e::kernel", Tier::First),
     ("documents::the_line_for_developers_launches_the_fast_path", Tier::First),
-    // The second tier makes this comparison on a cluster that began as Weave Net.
-    ("networks::oracle::a_new_cluster_behaves_as_one_engine", Tier::Third),
+    // Of twelve faults that were planted on purpose, these modules caught the three that the first tier missed.
+    ("sim_networks", Tier::Gate),
+    ("sim_restore", Tier::Gate),
+    ("e2e::multicast", Tier::Gate),
+    // The start of a container, on Docker 28, and one Kubernetes cluster.
+    ("container-start", Tier::Gate),
+    ("kubernetes::policy::policies_apply_to_pods_and_services", Tier::Gate),
+    // The nightly tier makes this comparison on a cluster that began as Weave Net.
+    ("networks::oracle::a_new_cluster_behaves_as_one_engine", Tier::Release),
     // Traefik is a large download.
-    ("documents::reverse_proxy::traefik_follows_replicas_on_other_hosts", Tier::Third),
+    ("documents::reverse_proxy::traefik_follows_replicas_on_other_hosts", Tier::Release),
     // So are Ansible and cloud-init, and these guides take minutes. Other tests run the commands in them.
-    ("documents::guides::a_cluster_with_ansible", Tier::Third),
-    ("documents::guides::autoscaling_with_cloud_init", Tier::Third),
+    ("documents::guides::a_cluster_with_ansible", Tier::Release),
+    ("documents::guides::autoscaling_with_cloud_init", Tier::Release),
     // Each keeps a Kubernetes cluster busy for minutes.
-    ("kubernetes::rollouts", Tier::Third),
-    ("kubernetes::nodes::addresses_of_removed_nodes_are_given_out_again", Tier::Third),
+    ("kubernetes::rollouts", Tier::Release),
+    ("kubernetes::nodes::addresses_of_removed_nodes_are_given_out_again", Tier::Release),
     // This one waits for an admin to reclaim addresses. A unit test checks the advice.
-    ("host_keys::revocation::a_host_that_returns_before_its_addresses_are_reclaimed_needs_no_grant", Tier::Third),
+    ("host_keys::revocation::a_host_that_returns_before_its_addresses_are_reclaimed_needs_no_grant", Tier::Release),
     // These need a further build of weave.
-    ("e2e::servers", Tier::Third),
-    ("e2e::rolling_upgrade", Tier::Third),
+    ("e2e::servers", Tier::Release),
+    ("e2e::rolling_upgrade", Tier::Release),
     // Fuzzing and soak tests.
-    ("chaos::clients_live_through_the_faults_of_a_packaged_daemon", Tier::Third),
-    ("api::no_request_causes_a_server_error_or_a_response_outside_the_schema", Tier::Third),
-    ("plugin::the_number_of_threads_does_not_grow_with_containers", Tier::Third),
-    ("policy::sandbox::no_connection_is_denied_however_often_the_addresses_of_a_name_change", Tier::Third),
-    ("sleeve_impaired::a_short_soak_test_finds_no_problem", Tier::Third),
+    ("chaos::clients_live_through_the_faults_of_a_packaged_daemon", Tier::Release),
+    ("api::no_request_causes_a_server_error_or_a_response_outside_the_schema", Tier::Release),
+    ("plugin::the_number_of_threads_does_not_grow_with_containers", Tier::Release),
+    ("policy::sandbox::no_connection_is_denied_however_often_the_addresses_of_a_name_change", Tier::Release),
+    ("sleeve_impaired::a_short_soak_test_finds_no_problem", Tier::Release),
 ];
 
 impl Tier {
     /// Returns the tier of a test.
     pub fn of(test: &Test) -> Self {
-        let declaration = DECLARATIONS.iter().rfind(|(name, _)| test.matches(name));
+        let declaration = DECLARATIONS
+            .iter()
+            .rfind(|(name, _)| group::is_selected(test, name));
         declaration.map_or(Self::First, |(_, tier)| *tier)
     }
 
-    /// Returns the command that runs this tier, and what it runs besides the tier's tests.
+    /// Returns the command that runs this tier, as a sentence.
     pub fn advice(self) -> &'static str {
         match self {
             Self::First => "`cargo xtask test` runs them",
-            Self::Second => {
-                "`.ci/run` runs them, with the lints, Docker 28, and ESP, netkit and Open vSwitch in virtual machines"
-            }
-            Self::Third => {
-                "`cargo xtask qualify` runs them, with each kernel and engine, fuzzing and soak tests"
-            }
+            Self::Gate => "`.ci/run` runs them, with the lints and a virtual machine",
+            Self::Nightly => "`cargo xtask qualify nightly` runs them, with an old engine and two kernels",
+            Self::Release => "`cargo xtask qualify release` runs them, with fuzzing and soak tests",
         }
     }
 }
@@ -98,8 +107,9 @@ impl fmt::Display for Tier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::First => "first",
-            Self::Second => "second",
-            Self::Third => "third",
+            Self::Gate => "gate",
+            Self::Nightly => "nightly",
+            Self::Release => "release",
         })
     }
 }
@@ -110,11 +120,8 @@ impl fmt::Display for Tier {
 /// If a declaration matches no test.
 pub fn check_declarations(tests: &[Test]) -> Result<()> {
     for (name, _) in DECLARATIONS {
-        ensure!(
-            tests.iter().any(|test| test.matches(name)),
-            "no test is called {name}; correct its line in {}",
-            file!()
-        );
+        group::check_exists(tests, name)
+            .with_context(|| format!("correct the line for {name} in {}", file!()))?;
     }
     Ok(())
 }

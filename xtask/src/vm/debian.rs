@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 
 use super::Arch;
+use crate::packages::Program;
 use crate::shell::{display, output_of, run};
 
 /// Environment variable with the address of a Debian mirror, for machines whose apt knows none.
@@ -22,6 +23,13 @@ pub struct Archive {
 }
 
 impl Archive {
+    /// Programs and files without which no archive can be used.
+    pub const TOOLS: [Program<'static>; 3] = [
+        Program::new("apt-get", "apt"),
+        Program::new("dpkg-deb", "dpkg"),
+        Program::new(KEYRING, "debian-archive-keyring"),
+    ];
+
     /// Downloads the package lists of `suites`, such as `bookworm-security`, into a new directory below `parent`.
     pub fn open(parent: &Path, arch: Arch, suites: &[&str]) -> Result<Self> {
         let directory = parent.join("apt");
@@ -140,7 +148,7 @@ pub fn host_release() -> Option<String> {
 }
 
 /// Returns the address of the mirror that has `suite`.
-pub(super) fn mirror(suite: &str) -> Result<String> {
+pub fn mirror(suite: &str) -> Result<String> {
     let security = if suite.ends_with("-security") {
         "-security"
     } else {

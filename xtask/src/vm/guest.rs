@@ -11,15 +11,16 @@ use clap::ValueEnum;
 
 use super::arch::{Arch, write_name};
 use super::debian::{Archive, KEYRING, host_release};
+use crate::packages::{self, Program};
 use crate::setup;
 use crate::shell::{find, output_of, run, target};
 
-/// Programs that prepare a machine, and their Debian packages.
-const TOOLS: [(&str, &str); 4] = [
-    ("depmod", "kmod"),
-    ("cpio", "cpio"),
-    ("xz", "xz-utils"),
-    (KEYRING, "debian-archive-keyring"),
+/// Programs that prepare a machine.
+const TOOLS: [Program; 4] = [
+    Program::new("depmod", "kmod"),
+    Program::new("cpio", "cpio"),
+    Program::new("xz", "xz-utils"),
+    Program::new(KEYRING, "debian-archive-keyring"),
 ];
 /// Modules that are loaded before the root file system is mounted.
 const BOOT_MODULES: [&str; 5] = ["virtio_pci", "virtio_console", "9pnet_virtio", "9p", "overlay"];
@@ -83,7 +84,7 @@ impl Guest {
     /// # Errors
     /// If no mirror has the packages.
     pub fn prepare(kernel: Kernel, arch: Arch) -> Result<Self> {
-        setup::need(&TOOLS)?;
+        packages::install(&TOOLS)?;
         let kernel = cached(&format!("linux-{kernel}-{arch}"), |to| {
             unpack_kernel(to, kernel, arch)
         })?;
@@ -235,7 +236,7 @@ fn unpack_root(to: &Path, arch: Arch) -> Result<()> {
     // The C library must be at least as new as that of the cross compiler.
     let release = host_release().unwrap_or_else(|| "stable".to_owned());
     let archive = Archive::open(to, arch, &[&release])?;
-    let lab = setup::PROGRAMS.map(|(_, package)| package);
+    let lab = setup::PROGRAMS.map(|program| program.package);
     archive.download_with_dependencies(&[&BASE_SYSTEM[..], &lab].concat(), false)?;
     archive.unpack(to, &["usr/share/doc", "usr/share/locale"])?;
     // The installation scripts of the packages would create these.

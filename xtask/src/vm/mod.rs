@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 
 pub use arch::Arch;
-pub use debian::{Archive, host_release};
+pub use debian::{Archive, host_release, mirror};
 pub use guest::{Guest, Kernel, unpack_open_vswitch};
 pub use machine::{Machine, NANOSECONDS_PER_INSTRUCTION, quote};
 

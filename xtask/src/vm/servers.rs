@@ -17,17 +17,18 @@ use super::debian::{KEYRING, mirror};
 use super::guest::{cached, qemu};
 use super::machine::has_kvm;
 use super::{Arch, quote};
+use crate::packages::{self, Program};
 use crate::shell::{as_root, run, target};
 use crate::{dist, setup};
 
 /// Directory of the files, in the target directory.
 pub const DIRECTORY: &str = "servers";
 const INSTALL: &str = include_str!("disk.sh");
-const TOOLS: [(&str, &str); 4] = [
-    ("mmdebstrap", "mmdebstrap"),
-    ("mkfs.ext4", "e2fsprogs"),
-    ("ssh", "openssh-client"),
-    (KEYRING, "debian-archive-keyring"),
+const TOOLS: [Program; 4] = [
+    Program::new("mmdebstrap", "mmdebstrap"),
+    Program::new("mkfs.ext4", "e2fsprogs"),
+    Program::new("ssh", "openssh-client"),
+    Program::new(KEYRING, "debian-archive-keyring"),
 ];
 
 /// Builds the packages, and the disks that are missing.
@@ -36,7 +37,7 @@ pub fn prepare() -> Result<()> {
         Arch::HOST == Arch::Amd64,
         "the tests on whole machines need an amd64 host"
     );
-    setup::need(&TOOLS)?;
+    packages::install(&TOOLS)?;
     let directory = target().join(DIRECTORY);
     let _missing = fs::remove_dir_all(&directory);
     for revision in [1, 2] {

@@ -116,7 +116,7 @@ impl Times {
 
 /// Runs the measurements and prints the results.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    setup::need(&[&setup::DOCKER[..], &setup::CNI].concat())?;
+    crate::packages::install(&[&setup::DOCKER[..], &setup::CNI].concat())?;
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }

@@ -75,7 +75,7 @@ impl Sample {
 
 /// Runs the measurements, prints the table and writes target/bench-dns.json.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    setup::check_installed(&setup::BENCH)?;
+    setup::check_bench_programs()?;
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }

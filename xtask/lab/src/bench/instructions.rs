@@ -21,7 +21,7 @@ use xtask::vm::{Arch, Guest, Kernel, Machine, NANOSECONDS_PER_INSTRUCTION, quote
 use super::paths;
 use super::rivals::{self, Rival, Tunnel};
 use crate::released::ensure_release_build_as_root;
-use crate::{setup, shell};
+use crate::{packages, shell};
 
 /// Number of times that each exchange is measured.
 const REPEATS: usize = 301;
@@ -88,7 +88,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     } else if !ensure_release_build_as_root(arguments.no_release)? {
         return Ok(());
     }
-    setup::need(&[rivals::WG])?;
+    packages::install(&[rivals::WG])?;
     let current_exe = quote(&std::env::current_exe()?.to_string_lossy());
     let mut machine = Machine::emulate(&Guest::prepare(arguments.kernel, Arch::HOST)?, None, true)?;
     let options: Vec<String> = std::env::args().skip(1).map(|word| quote(&word)).collect();

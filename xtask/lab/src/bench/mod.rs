@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: compares weave's overlays with the bare underlay, the kernel's VXLAN and userspace tunnels.
+//! `cargo xtask bench`: compares weave's overlays with the bare underlay, the kernel's VXLAN, and encrypted tunnels.
 //!
 //! The speed of a machine changes during a measurement, so the paths are measured alternately, and only ratios within
 //! a round are compared. Sender and receiver are pinned to one core each.
@@ -167,6 +167,12 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             memory.push(Memory::measure(tunnel.name, tunnel.pids())?);
             tunnels.push(tunnel);
         }
+    }
+    if !arguments.ipv6 && rivals::has_kernel_wireguard(plain.host(1)?)? {
+        crate::packages::install(&[rivals::WG])?;
+        let tunnel = Tunnel::create(Rival::KernelWireguard, &plain)?;
+        paths.push(tunnel.path()?);
+        tunnels.push(tunnel);
     }
     let series = measure_in_turns(&paths, rounds, Times::PUBLISHED)?;
     memory.iter_mut().try_for_each(Memory::measure_again)?;

@@ -9,6 +9,7 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use super::memory::Memory;
 use super::report::{self, Series, Spread};
+use super::rivals::KERNEL_WIREGUARD;
 use crate::shell::{output_of, root};
 
 /// Path that `weave init` gives if the kernel has ESP.
@@ -17,8 +18,9 @@ pub const INIT_ESP: &str = "weave init, ESP";
 pub const INIT_SLEEVE: &str = "weave init, sleeve";
 
 /// Paths in the chart, with their labels and whether they are weave's.
-const BARS: [(&str, &str, bool); 6] = [
+const BARS: [(&str, &str, bool); 7] = [
     (INIT_ESP, "weave init: encrypted in the kernel", true),
+    (KERNEL_WIREGUARD, "WireGuard: encrypted in the kernel", false),
     (INIT_SLEEVE, "weave init: encrypted in userspace", true),
     ("wireguard-go", "wireguard-go: encrypted in userspace", false),
     ("Nebula", "Nebula: encrypted in userspace", false),

@@ -13,13 +13,15 @@ use weave_tests::process::{self, Background, LIMIT};
 use xtask::vm::{Arch, Archive};
 
 use super::measure::{Path, warm_up};
-use crate::setup;
+use crate::packages::{self, Program};
 use crate::shell::{output_of, target};
 
 /// MTU of all tunnels on an underlay with MTU 1500: wireguard-go's default, and more than Nebula's.
 const MTU: u32 = 1420;
-/// Program that configures WireGuard, and its Debian package.
-pub const WG: (&str, &str) = ("wg", "wireguard-tools");
+/// Name of the path through the kernel's WireGuard.
+pub const KERNEL_WIREGUARD: &str = "kernel WireGuard";
+/// Program that configures WireGuard.
+pub const WG: Program = Program::new("wg", "wireguard-tools");
 
 /// Program that is compared with weave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +33,7 @@ pub enum Rival {
 
 /// Downloads and unpacks the rivals, unless an earlier run has. Nothing of sid is installed. Returns their versions.
 pub fn download() -> Result<String> {
-    setup::need(&[WG])?;
+    packages::install(&[WG])?;
     let (directory, versions) = (directory(), directory().join("versions"));
     if !versions.exists() {
         let _missing = fs::remove_dir_all(&directory);
@@ -52,6 +54,12 @@ pub fn download() -> Result<String> {
         fs::write(&versions, found.join(" and "))?;
     }
     Ok(fs::read_to_string(versions)?)
+}
+
+/// Returns whether the kernel has WireGuard.
+pub fn has_kernel_wireguard(host: &Host) -> Result<bool> {
+    let probe = "ip link add wgprobe type wireguard && ip link delete wgprobe";
+    Ok(host.exec(&["sh", "-c", probe])?.success())
 }
 
 fn directory() -> PathBuf {
@@ -85,7 +93,7 @@ impl Tunnel {
                     end.configure_wireguard(other)?;
                 }
                 return Ok(Self {
-                    name: "kernel WireGuard",
+                    name: KERNEL_WIREGUARD,
                     ends,
                     daemons: Vec::new(),
                 });

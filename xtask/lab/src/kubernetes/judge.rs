@@ -38,7 +38,7 @@ pub fn run(ConformanceSuite::Netpol { focus, built }: ConformanceSuite) -> Resul
         return netpol(&programs, &focus);
     }
     lab::build()?;
-    setup_kubernetes::need_node_programs()?;
+    crate::packages::install(&setup_kubernetes::NODE_PROGRAMS)?;
     let programs = setup_kubernetes::install(Source::Debian)?;
     let args = std::env::args()
         .skip(1)

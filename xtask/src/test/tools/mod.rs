@@ -10,77 +10,102 @@ use std::fs;
 
 use anyhow::Result;
 
-use super::Tier;
-use crate::setup::{CNI, DOCKER, PROGRAMS, need, need_docker};
+use super::{Results, Tier};
+use crate::packages::{self, Declined, Program};
+use crate::setup::{self, CNI, DOCKER, PROGRAMS};
 use crate::setup_kubernetes::from_conda_forge;
 use crate::shell::{as_root, target};
 
 /// Programs that the first tier needs for the tutorial and the guides.
-const FIRST_TIER: [(&str, &str); 5] = [
-    ("git", "git"),
-    ("/lib/systemd/systemd", "systemd"),
-    ("nginx", "nginx"),
-    ("caddy", "caddy"),
-    ("redis-server", "redis-server"),
+const FIRST_TIER: [Program; 5] = [
+    Program::new("git", "git"),
+    Program::new("/lib/systemd/systemd", "systemd"),
+    Program::new("nginx", "nginx"),
+    Program::new("caddy", "caddy"),
+    Program::new("redis-server", "redis-server"),
 ];
-/// Programs that single tests of the later tiers need.
-const LATER_TIERS: [(&str, &str); 17] = [
-    ("chromium", "chromium"),
-    ("firewalld", "firewalld"),
-    ("musl-gcc", "musl-tools"),
-    ("docker-compose", "docker-compose"),
-    ("keepalived", "keepalived"),
-    ("haproxy", "haproxy"),
-    ("strace", "strace"),
+/// Programs that single tests of the nightly and release tiers need.
+const LATER_TIERS: [Program; 17] = [
+    Program::new("chromium", "chromium"),
+    Program::new("firewalld", "firewalld"),
+    Program::new("musl-gcc", "musl-tools"),
+    Program::new("docker-compose", "docker-compose"),
+    Program::new("keepalived", "keepalived"),
+    Program::new("haproxy", "haproxy"),
+    Program::new("strace", "strace"),
     // This brings libdevmapper, which the unpacked Docker 20.10 needs.
-    ("dmsetup", "dmsetup"),
-    ("podman", "podman"),
-    ("promtool", "prometheus"),
-    ("ssh-keygen", "openssh-client"),
-    (
+    Program::new("dmsetup", "dmsetup"),
+    Program::new("podman", "podman"),
+    Program::new("promtool", "prometheus"),
+    Program::new("ssh-keygen", "openssh-client"),
+    Program::new(
         "/usr/lib/python3/dist-packages/docker/__init__.py",
         "python3-docker",
     ),
-    ("/var/lib/dpkg/info/python3-venv.list", "python3-venv"),
-    ("go", "golang-go"),
-    (
+    Program::new("/var/lib/dpkg/info/python3-venv.list", "python3-venv"),
+    Program::new("go", "golang-go"),
+    Program::new(
         "/usr/share/gocode/src/github.com/weaveworks/mesh/router.go",
         "golang-github-weaveworks-mesh-dev",
     ),
     // The build of cnitool needs these two.
-    (
+    Program::new(
         "/usr/share/gocode/src/github.com/containernetworking/cni/libcni/api.go",
         "golang-github-appc-cni-dev",
     ),
-    ("xz", "xz-utils"),
+    Program::new("xz", "xz-utils"),
 ];
 
-/// Installs what the tests of a tier need. A program that cannot be installed is reported, and only its own tests lack it.
-pub fn install(tier: Tier) -> Result<()> {
-    // Stages of `.ci/run` overlap, and would write the same files.
+/// Installs what the tests of a tier need.
+///
+/// # Errors
+/// If no lab can run, or the user declines. A program that only some tests need is recorded in `results` as left out,
+/// unless the run is strict.
+pub fn install(results: &mut Results, tier: Tier) -> Result<()> {
+    // Stages of `qualify` overlap, and would write the same files.
     fs::create_dir_all(target())?;
     let lock = fs::File::create(target().join("setup.lock"))?;
     lock.lock()?;
-    need(&PROGRAMS)?;
-    let mut programs = [&DOCKER[..], &CNI, &FIRST_TIER].concat();
-    let mut steps: Vec<fn() -> Result<()>> =
-        vec![need_docker, mount_bpf_file_system, docker::install_compose];
-    if tier > Tier::First {
-        programs.extend(LATER_TIERS);
-        steps.push(cnitool::build);
-        steps.push(provisioning::download);
+
+    install_packages(results, tier)?;
+    results.optional(mount_bpf_file_system())?;
+    results.optional(docker::install_compose())?;
+
+    if tier >= Tier::Nightly {
+        results.optional(cnitool::build())?;
     }
-    if tier == Tier::Third {
-        steps.push(schemathesis::install);
-        steps.push(install_traefik);
+    if tier == Tier::Release {
+        results.optional(provisioning::download())?;
+        results.optional(schemathesis::install())?;
+        results.optional(install_traefik())?;
     }
-    install_available(&programs);
-    for step in steps {
-        if let Err(error) = step() {
-            println!("  left out: {error:#}");
-        }
-    }
+
     docker::unpack_engine()
+}
+
+fn install_packages(results: &mut Results, tier: Tier) -> Result<()> {
+    let mut programs = [&PROGRAMS[..], &DOCKER, &CNI, &FIRST_TIER].concat();
+    if tier >= Tier::Nightly {
+        programs.extend(LATER_TIERS);
+    }
+
+    let Err(error) = setup::install_with_build_tools(&programs) else {
+        return Ok(());
+    };
+    let can_run_labs = PROGRAMS.iter().all(Program::is_installed);
+    if error.is::<Declined>() || (!can_run_labs && !packages::can_install()) {
+        return Err(error);
+    }
+    if !packages::can_install() {
+        return results.optional(Err(error));
+    }
+
+    // apt installs nothing if it lacks one of the packages, so find out which one that is.
+    packages::install(&PROGRAMS)?;
+    for program in programs {
+        results.optional(packages::install(&[program]))?;
+    }
+    Ok(())
 }
 
 /// Debian has no package for Traefik.
@@ -90,17 +115,6 @@ fn install_traefik() -> Result<()> {
         return Ok(());
     }
     from_conda_forge(&directory, &["traefik=3"])
-}
-
-fn install_available(programs: &[(&str, &str)]) {
-    if need(programs).is_ok() {
-        return;
-    }
-    for program in programs {
-        if let Err(error) = need(&[*program]) {
-            println!("  left out: {error:#}");
-        }
-    }
 }
 
 /// Mount point of the BPF file system for pinned programs and maps; systemd mounts it at boot.

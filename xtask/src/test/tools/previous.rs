@@ -13,7 +13,7 @@ use crate::vm::Arch;
 pub(crate) const PACKAGE: &str = "previous/package";
 /// Environment variable that names another commit to upgrade from.
 const VARIABLE: &str = "WEAVE_PREVIOUS";
-/// File that was added by the commit which froze the formats.
+/// File that was added by the first commit with recorded samples of the formats.
 const FIRST_SAMPLE: &str = "tests/data/options.txt";
 
 /// Builds the package, unless an earlier call has. A development build has the formats of a release, and needs no link-time optimisation.
@@ -58,17 +58,17 @@ pub(crate) fn build() -> Result<()> {
     setup::link(&package, &target().join(PACKAGE))
 }
 
-/// Returns the commit of the last release with another version, or else the one that froze the formats.
+/// Returns the commit of the last release with another version, or else the first one with recorded samples.
 fn commit() -> Option<String> {
     let own_tag = concat!("--exclude=v", env!("CARGO_PKG_VERSION"));
     let name = env::var(VARIABLE)
         .ok()
         .or_else(|| git(&["describe", "--tags", "--abbrev=0", "--match=v[0-9]*", own_tag]))
-        .or_else(freeze)?;
+        .or_else(first_with_samples)?;
     git(&["rev-parse", "--verify", &format!("{name}^{{commit}}")])
 }
 
-fn freeze() -> Option<String> {
+fn first_with_samples() -> Option<String> {
     // The oldest commit of a shallow clone seems to add every file, and has no parent.
     git(&[
         "log",

@@ -34,7 +34,7 @@ pub struct Arguments {
 
 /// Runs the measurements and prints a Markdown table.
 pub fn run(arguments: &Arguments) -> Result<()> {
-    setup::check_installed(&setup::BENCH)?;
+    setup::check_bench_programs()?;
     if !ensure_release_build_as_root(arguments.built)? {
         return Ok(());
     }
