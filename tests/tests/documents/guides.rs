@@ -53,8 +53,10 @@ fn backup_upgrade_and_monitoring() {
         host.sh("docker run -d --net=weave --name=web nginx")?;
         follow(&scene, &Page::read("docs/guides/backup.md")?)?;
         let links = host.sh("weave stop >&2; weave restore /root/host1.backup --confirm >&2 && ip -brief link show master weave")?;
-        ensure!(!links.lines().any(|port| port.starts_with("vethwl") && port.contains("DOWN")), "{links}");
-        host.sh("! weave doctor --json | grep changed-by-others")?;
+        let ports: Vec<&str> = links.lines().filter(|port| port.starts_with("vethwl")).collect();
+        ensure!(!ports.is_empty() && !ports.iter().any(|port| port.contains("DOWN")), "{links}");
+        let findings = host.run(&["weave", "doctor", "--json"])?.findings()?;
+        ensure!(!findings.contains("changed-by-others"), "{findings}");
         host.sh("rm /root/weave_*.deb")?;
         let newer = Release::make(lab.host(1)?, "deb", 2)?;
         scene.copy(newer.file(".deb")?, "/root")?;

@@ -6,6 +6,7 @@
 //! | `…` in the output | any text, or on a line of its own, any lines |
 //! | `WEAVE1-…` in a command | the last word that was printed with this beginning |
 //! | `<!-- exit 2 -->` | the exit status of the next command, which is otherwise 0 |
+//! | `<!-- eventually -->` | the next command is a query, and is repeated because the text says that its result takes time |
 //! | `<!-- host1# COMMAND -->` | runs unseen: an event, such as a fault, or a further check |
 //! | a block with `# NAME` in its first two lines | a file, which is saved in each host's working directory |
 //! | likewise with `# NAME, continued` | more lines for that file |
@@ -20,6 +21,19 @@ pub(super) const ANY: &str = "…";
 /// Beginning of the lines that only a slow machine prints.
 const PROGRESS: &str = "Waiting for ";
 const FENCE: &str = "```";
+/// Beginnings of the commands that may follow `<!-- eventually -->`. They change nothing.
+const QUERIES: [&str; 8] = [
+    "curl ",
+    "docker exec ",
+    "kubectl weave ping ",
+    "weave dns-lookup ",
+    "weave doctor",
+    "weave hosts",
+    "weave ping ",
+    "weave status",
+];
+/// Start of a loop, which would give a command more than one attempt without saying so.
+const LOOPS: [&str; 2] = ["until ", "while "];
 
 /// Steps of a page, in their order.
 pub(crate) struct Page {
@@ -44,6 +58,8 @@ pub(super) struct Typed {
     pub(super) line: String,
     pub(super) output: Vec<String>,
     pub(super) status: i32,
+    /// Whether the command is repeated until it has that result.
+    pub(super) is_eventual: bool,
 }
 
 pub(super) struct File {
@@ -63,6 +79,7 @@ impl Page {
         let mut page = Self { steps: Vec::new() };
         let mut section = "";
         let mut status = 0;
+        let mut is_eventual = false;
         let mut lines = text.lines();
         while let Some(line) = lines.next() {
             let line = line.trim();
@@ -71,6 +88,8 @@ impl Page {
                 section = heading;
             } else if let Some(number) = comment(line).and_then(|text| text.strip_prefix("exit ")) {
                 status = number.parse()?;
+            } else if comment(line) == Some("eventually") {
+                is_eventual = true;
             } else if let Some(mut unseen) = comment(line).and_then(Typed::parse) {
                 unseen.output.push(ANY.to_owned());
                 actions.push(Action::Run(unseen));
@@ -84,6 +103,8 @@ impl Page {
             for mut action in actions {
                 if let Action::Run(command) = &mut action {
                     command.status = std::mem::take(&mut status);
+                    command.is_eventual = std::mem::take(&mut is_eventual);
+                    command.check_attempts()?;
                 }
                 let section = section.to_owned();
                 page.steps.push(Step { section, action });
@@ -145,7 +166,23 @@ impl Typed {
             line: command.replace("amd64", weave_image::HOST_ARCH),
             output: Vec::new(),
             status: 0,
+            is_eventual: false,
         })
+    }
+
+    /// Fails if the command would get more attempts than a reader gives it.
+    fn check_attempts(&self) -> Result<()> {
+        let line = self.line.replace("weave-ctl ", "weave ");
+
+        let is_query = QUERIES.iter().any(|start| line.starts_with(start));
+        ensure!(
+            is_query || !self.is_eventual,
+            "only a query can be repeated: {line}"
+        );
+
+        let has_loop = LOOPS.iter().any(|word| line.contains(word));
+        ensure!(!has_loop, "a loop hides a failed attempt: {line}");
+        Ok(())
     }
 
     /// Returns whether a text is what the page shows.
@@ -207,6 +244,20 @@ mod tests {
         ensure!(one.shows("x  y z\nmore\n") && !one.shows("x y\nz\n"));
         ensure!(two.shows("") && !two.shows("WARNING\n"));
         ensure!(Page::parse("```console\na# one\n```\n```console\n$ two\n```\n").is_err());
+        Ok(())
+    }
+
+    #[test]
+    fn only_a_marked_query_is_repeated() -> Result<()> {
+        let page = Page::parse("<!-- eventually -->\n```console\na# weave hosts\na# weave hosts\n```\n")?;
+        ensure!(
+            page.commands()
+                .map(|command| command.is_eventual)
+                .eq([true, false])
+        );
+
+        ensure!(Page::parse("<!-- eventually -->\n<!-- a# weave init -->\n").is_err());
+        ensure!(Page::parse("<!-- a# until weave init; do :; done -->\n").is_err());
         Ok(())
     }
 }

@@ -1,37 +1,21 @@
-//! Follows a page as its reader would: at a terminal, one command after the other.
+//! Follows a page as its reader would: at a terminal, one command after the other, and each of them once.
 
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use weave_tests::process::{self, LIMIT, wait_for};
 
 use super::page::{ANY, Action, File, Page, Typed};
 
-/// Commands that are repeated until the news has reached their host. Others get one attempt, as with a reader.
-const QUERIES: [&str; 15] = [
-    "curl ",
-    "docker exec ",
-    "docker run --rm ",
-    "kubectl get ",
-    "kubectl weave ",
-    "weave dns-lookup ",
-    "weave doctor",
-    "weave flows",
-    "weave hosts",
-    "weave ls",
-    "weave ping ",
-    "weave policy check ",
-    "weave ps",
-    "weave revoke ",
-    "weave status",
-];
-/// Commands that may not wait long enough for a busy machine, and what undoes them before the next attempt.
-const UNDONE: [(&str, &str); 3] = [
-    ("weave init", "weave reset --force"),
-    ("weave join", "weave stop"),
-    ("docker run -d --net=weave --name=web ", "docker rm -f web"),
-];
+/// Parts of the commands that start servers in the background.
+const STARTS_SERVERS: [&str; 2] = ["docker run -d ", "docker compose up -d"];
+/// Script that succeeds if the server in each container listens. The image `busybox` has no server.
+const SERVERS_LISTEN: &str = r#"
+    for id in $(docker ps --format '{{.ID}} {{.Image}}' | sed -n '/ busybox$/!s/ .*//p'); do
+        net=/proc/$(docker inspect --format '{{.State.Pid}}' "$id")/net
+        cat "$net"/tcp* | grep -E ' 0+:[0-9A-F]{4} 0+:0000 0A '
+    done"#;
 /// Time limit for repetitions once the test has failed, and only goes on to find more differences.
 const AFTER_FAILURE: Duration = Duration::from_secs(10);
 /// Start of each command line, which carries the working directory over to the next.
@@ -75,37 +59,52 @@ fn save(machines: &impl Machines, file: &File) -> Result<()> {
     Ok(())
 }
 
-/// Runs a command, and adds its output to `printed`.
+/// Runs a command, and adds its output to `printed`. `limit` applies if the page says that the result takes time.
 fn run(machines: &impl Machines, command: &Typed, printed: &mut String, limit: Duration) -> Result<()> {
     eprintln!("{}# {}", command.host, command.line);
     let line = format!("{KEEP_DIRECTORY}; {}", paste(&command.line, printed)?);
-    let plain = command.line.replace("weave-ctl ", "weave ");
-    let undo = UNDONE.iter().find(|(start, _)| plain.starts_with(start));
-    let mut is_repetition = false;
-    let mut attempt = || -> Result<()> {
-        if is_repetition && let Some((_, undo)) = undo {
-            process::run(machines.command(&command.host, "sh")?.args(["-c", undo]), LIMIT)?;
-        }
-        is_repetition = true;
-        let terminal = machines.command(&command.host, "script")?;
-        let result = process::run_at_terminal_within(terminal, &line, 3 * LIMIT)?;
-        printed.push_str(&result.stdout);
-        if result.code != command.status || !command.shows(&result.stdout) {
-            bail!(
-                "it ended with status {}, and printed:\n{}",
-                result.code,
-                result.stdout
-            );
-        }
-        eprint!("{}", result.stdout);
-        Ok(())
-    };
-    let result = if undo.is_some() || QUERIES.iter().any(|start| plain.starts_with(start)) {
-        wait_for("the result that the page shows", limit, || attempt().map(Some))
+
+    let result = if command.is_eventual {
+        wait_for("the result that the page shows", limit, || {
+            type_once(machines, command, &line, printed).map(Some)
+        })
     } else {
-        attempt()
+        type_once(machines, command, &line, printed)
     };
-    result.with_context(|| format!("`{}` on {}", command.line, command.host))
+    result.with_context(|| format!("`{}` on {}", command.line, command.host))?;
+
+    if STARTS_SERVERS.iter().any(|part| command.line.contains(part)) {
+        wait_for_servers(machines, &command.host, limit)?;
+    }
+    Ok(())
+}
+
+/// Runs `line` at a terminal, and compares the result with the page.
+fn type_once(machines: &impl Machines, command: &Typed, line: &str, printed: &mut String) -> Result<()> {
+    let terminal = machines.command(&command.host, "script")?;
+    let result = process::run_at_terminal_within(terminal, line, 3 * LIMIT)?;
+    printed.push_str(&result.stdout);
+
+    ensure!(
+        result.code == command.status && command.shows(&result.stdout),
+        "it ended with status {}, and printed:\n{}",
+        result.code,
+        result.stdout
+    );
+    eprint!("{}", result.stdout);
+    Ok(())
+}
+
+/// Waits until nginx and the like have started, as they do while a reader types the next command. This asks nothing of
+/// weave, so it cannot hide a name or a path that comes late.
+fn wait_for_servers(machines: &impl Machines, host: &str, limit: Duration) -> Result<()> {
+    wait_for("the servers in the containers", limit, || {
+        let mut shell = machines.command(host, "sh")?;
+        process::run(shell.args(["-ec", SERVERS_LISTEN]), LIMIT)?
+            .ok()
+            .map(Some)
+    })
+    .map(drop)
 }
 
 /// Completes each abbreviated word of a command from the output so far.

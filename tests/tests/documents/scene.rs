@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use weave_tests::compose::in_parallel;
 use weave_tests::engine::compose_program;
 use weave_tests::lab::{Lab, Place, netns, repository, target_dir};
 use weave_tests::name_server::NameServer;
-use weave_tests::process::{self, Background, LIMIT, wait_for};
+use weave_tests::process::{self, Background, LIMIT};
 use weave_tests::release::Release;
 use weave_tests::systemd::Systemd;
 
@@ -143,23 +143,7 @@ impl<'a> Scene<'a> {
         in_parallel(&self.hosts, |(_, host)| host.sh("dpkg -i /root/weave_*.deb"))?;
         let ((_, admin), members) = self.hosts.split_first().context("no host")?;
         admin.sh("weave init")?;
-        in_parallel(members, |(_, member)| {
-            let joined = member.run(&["sh", "-c", &admin.sh("weave invite")?])?;
-            // A busy machine may need longer than the command waits.
-            ensure!(
-                joined.success() || joined.stdout.contains("keeps trying"),
-                "{joined}"
-            );
-            Ok(())
-        })?;
-        for (name, host) in &self.hosts {
-            let others = self.names().into_iter().filter(|other| other != name);
-            for other in others {
-                let script = format!("weave ping {other}; docker network inspect weave");
-                wait_for("the cluster", LIMIT, || host.sh(&script).map(Some))?;
-            }
-        }
-        Ok(())
+        in_parallel(members, |(_, member)| member.sh(&admin.sh("weave invite")?)).map(drop)
     }
 }
 
