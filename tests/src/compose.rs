@@ -2,7 +2,7 @@
 
 use std::{fs, thread};
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 
 use crate::engine::{Engine, directory};
 use crate::lab::Host;
@@ -42,12 +42,7 @@ pub fn create_cluster(admin: &Host, members: &[Engine<'_>]) -> Result<()> {
         let line = admin.weave(&["invite"])?.ok()?;
         let mut args = vec!["join", "--no-restart"];
         args.extend(line.split_whitespace().skip(2));
-        let output = member.weave(&args)?;
-        // A busy machine may need longer than the command waits.
-        ensure!(
-            output.success() || output.stdout.contains("keeps trying"),
-            "{output}"
-        );
+        member.weave(&args)?.ok()?;
     }
     for engine in members {
         engine.host().wait_connections(members.len(), "established")?;

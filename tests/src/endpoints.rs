@@ -211,7 +211,12 @@ pub fn keep_busy(one: &Endpoint, two: &Endpoint) -> Result<[Background; 2]> {
 ///
 /// # Errors
 /// If a response is missing.
-pub fn check_no_loss(ping: Background) -> Result<()> {
+pub fn check_no_loss(mut ping: Background) -> Result<()> {
+    // Only a later answer shows a gap, so an outage that lasts until now would otherwise pass.
+    if ping.is_running()? {
+        wait_answers(&ping, 2)?;
+    }
+
     let output = ping.interrupt(LIMIT)?;
     let mut answers = answered(&output.stdout);
     // Packets may overtake each other when the overlay changes.

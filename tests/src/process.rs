@@ -69,6 +69,19 @@ impl Output {
         }
     }
 
+    /// Returns the findings of `weave doctor`, so that a test can check that one is absent.
+    ///
+    /// # Errors
+    /// If `doctor` has failed or found no daemon, in which case every other finding is absent too.
+    pub fn findings(self) -> Result<String> {
+        let has_checked = self.code <= 1 && !self.stdout.is_empty();
+        ensure!(
+            has_checked && !self.stdout.contains("daemon-not-running"),
+            "{self}"
+        );
+        Ok(self.stdout)
+    }
+
     /// Returns the standard error if the exit status is `code`.
     ///
     /// # Errors

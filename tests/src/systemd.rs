@@ -242,9 +242,8 @@ impl<'a> Systemd<'a> {
     /// # Errors
     /// If `journalctl` cannot be run.
     pub fn log(&self) -> Result<String> {
-        Ok(self
-            .run(&["journalctl", "--no-pager", "--output=cat", "--unit=weave"])?
-            .stdout)
+        self.run(&["journalctl", "--no-pager", "--output=cat", "--unit=weave"])?
+            .ok()
     }
 
     /// Returns the host on which systemd runs.

@@ -112,10 +112,16 @@ fn respond(mut stream: &UnixStream, responses: &Value) -> Result<()> {
 /// Moves a connected cluster from its password to host keys.
 pub fn switch_to_keys(admin: &Host) -> Result<()> {
     admin.weave(&["init"])?.ok()?;
+    wait_enrolled(admin)?;
+    admin.weave(&["lock"])?.ok().map(drop)
+}
+
+/// Waits until all peers have a key, as the migration guide asks before `weave lock`.
+fn wait_enrolled(admin: &Host) -> Result<()> {
     wait_for("all hosts to enrol", LIMIT, || {
-        admin.weave(&["lock"])?.ok().map(Some)
+        let hosts = admin.report()?.cluster.context("the admin has no key")?.hosts;
+        Ok(hosts.iter().all(|host| !host.key.is_empty()).then_some(()))
     })
-    .map(drop)
 }
 
 /// Like [`crate::compose::create_cluster`], but the first two members began as Weave Net.

@@ -35,7 +35,7 @@ fn hosts_on_one_lan_outlive_the_public_host_and_find_it_at_the_second_address_of
         hub.weave(&["launch", "--resume"])?.ok()?;
         left.wait_connection_to(hub, &["198.51.1.9:6783", "established"])?;
         let invitation = hub.weave(&["invite"])?;
-        ensure!(!invitation.stderr.contains("only private"), "{invitation}");
+        ensure!(invitation.success() && !invitation.stderr.contains("only private"), "{invitation}");
         Ok(())
     });
 }

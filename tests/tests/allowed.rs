@@ -254,9 +254,7 @@ fn check_resolution(lab: &Lab, state: &str) -> Result<()> {
     // The address moves to another host.
     last.detach(&recreated, &[])?;
     let moved = hub.container("moved")?;
-    wait_for("the move", LIMIT, || {
-        hub.attach(&moved, &[&format!("{address}/12")]).map(Some)
-    })?;
+    hub.attach(&moved, &[&format!("{address}/12")])?;
     client.wait_ping(address)
 }
 

@@ -79,7 +79,7 @@ fn a_restored_admin_revives_no_host_or_token_and_reuses_no_address() {
         let (_later, later) = admin.attached("later")?;
         revoked.sh("weave-ctl stop")?;
         refused(revoked, &["restore", &file], "another host")?;
-        wait_success(admin, "weave-ctl revoke h3")?;
+        admin.sh("weave-ctl revoke h3")?;
         member.sh("weave-ctl stop")?;
         admin.sh(LOSE_DATA)?;
 
@@ -96,10 +96,11 @@ fn a_restored_admin_revives_no_host_or_token_and_reuses_no_address() {
         admin
             .sh("weave-ctl doctor --json | grep restore-on-hold; weave-ctl status | grep 'from a backup'")?;
 
-        admin.sh("! weave-ctl status | grep Restarts")?;
+        ensure!(!admin.sh("weave-ctl status")?.contains("Restarts"));
 
         member.sh("weave-ctl launch --resume")?;
-        wait_success(admin, "weave-ctl restore --confirm")?;
+        admin.wait_connection_to(member, &["established"])?;
+        admin.sh("weave-ctl restore --confirm")?;
         let mut used = BTreeSet::from([kept, reused, later, exposed]);
         for address in &used {
             client.wait_ping(*address)?;
@@ -220,7 +221,8 @@ fn bad_backups_change_nothing_and_a_replaced_password_stays_replaced() {
         }
         host.sh("rmdir $WEAVE_DATA_DIR/weave-password")?;
         host.sh(&format!("weave-ctl restore - <{file} || test $? = {ON_HOLD}"))?;
-        wait_success(host, "weave-ctl restore --confirm")?;
+        host.wait_connections(1, "established")?;
+        host.sh("weave-ctl restore --confirm")?;
         host.sh("weave-ctl policy list | grep guard")?;
         ensure!(host.config_file().with_file_name("policy.restored/guard.json").exists());
 
@@ -230,7 +232,8 @@ fn bad_backups_change_nothing_and_a_replaced_password_stays_replaced() {
         let (_later, later) = host.attached("later")?;
         host.sh("weave-ctl stop")?;
         restore(host, &file)?;
-        wait_success(host, "weave-ctl restore --confirm")?;
+        host.wait_connections(1, "established")?;
+        host.sh("weave-ctl restore --confirm")?;
         lab.host(2)?.attached("client")?.0.wait_ping(later)
     });
 }

@@ -22,7 +22,7 @@ impl<'a> AttachLoop<'a> {
         let container = host.container(name)?;
         let weave = host.binary().to_string_lossy().into_owned();
         let script = format!(
-            "until '{weave}' attach {} 2>/dev/null; do sleep 0.02; done",
+            "until '{weave}' status >/dev/null 2>&1; do sleep 0.02; done; '{weave}' attach {}",
             container.id()
         );
         let attempts = host.spawn(&["bash", "-c", &script])?;

@@ -95,7 +95,10 @@ fn word_after<'a>(text: &'a str, prefix: &str) -> Result<&'a str> {
 fn create_keys(host: &Systemd<'_>) -> Result<Vec<Vec<u8>>> {
     let created = host.sh("weave-ctl init")?;
     let recovery = word_after(&created, "WEAVE-RECOVERY-")?;
-    wait_for("the lock", LIMIT, || host.sh("weave-ctl lock").map(Some))?;
+    wait_for("the enrolment", LIMIT, || {
+        host.sh("weave-ctl hosts | grep ' member '").map(Some)
+    })?;
+    host.sh("weave-ctl lock")?;
     let invited = host.sh("weave-ctl invite")?;
     let token = word_after(&invited, "WEAVE1-")?;
     host.sh(&format!(

@@ -67,6 +67,8 @@ impl<'a> Server<'a> {
             .iter()
             .map(|id| self.inspect(id, format))
             .collect::<Result<_>>()?;
+        // No addresses would make `wait_found` wait for an unknown name.
+        ensure!(!found.is_empty(), "{service} does not run");
         found.sort_unstable();
         Ok(found)
     }
@@ -150,10 +152,7 @@ fn services_on_three_servers_find_each_other() {
         one.wait_found("web", name.trim_start_matches('/'), &db)?;
 
         // The first command of a new container can already resolve names.
-        wait_for("a name in a new container", LIMIT, || {
-            one.compose(&["run", "--rm", "web", "ping", "-c1", "-W1", "db"])
-                .map(Some)
-        })?;
+        one.compose(&["run", "--rm", "web", "ping", "-c1", "-W60", "db"])?;
 
         // Names on other networks of the container are still resolved, also while the daemon does not run.
         let docker = |args: &[&str]| one.engine.docker(args)?.ok();

@@ -44,7 +44,7 @@ fn attach_refuses_docker_containers_with_a_clear_error() {
         }
         let owned = engine.owned()?;
         ensure!(
-            !owned.contains("/13"),
+            !owned.contains("\"10."),
             "a refused container has an address: {owned}"
         );
         Ok(())

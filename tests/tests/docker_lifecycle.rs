@@ -223,8 +223,9 @@ fn check_short_lived_containers(
         one() {
             docker run --rm --network none -v "$1" --entrypoint /w/w -e "WEAVE_CIDR=net:$2" box ip -4 -o address |
                 grep -q " 10[.]32[.]200[.]" || echo "container $3 had no address"
-            docker run --detach --network none --name "gone$3" -v "$1" --entrypoint /w/w -e "WEAVE_CIDR=net:$2" box sh -c : > /dev/null
-            docker rm --force "gone$3" > /dev/null
+            docker run --detach --network none --name "gone$3" -v "$1" --entrypoint /w/w -e "WEAVE_CIDR=net:$2" box sh -c : > /dev/null ||
+                echo "gone$3 did not start"
+            docker rm --force "gone$3" > /dev/null || echo "gone$3 was not removed"
         }
         n=0
         while [ $n -lt 25 ]; do

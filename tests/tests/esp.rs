@@ -94,7 +94,7 @@ fn check_offloads(lab: &Lab, one: &Endpoint, two: &Endpoint) -> Result<()> {
     let first = lab.host(1)?;
     let module = format!("esp{}_offload", if first.address().is_ipv4() { 4 } else { 6 });
     first.sh(&format!(
-        "test -d /sys/module/{module} || ! modprobe -nb {module}"
+        "test -d /sys/module/{module} || {{ command -v modprobe && ! modprobe -nb {module}; }}"
     ))?;
     let of = |host: &Host| netns::counter(host.netns(), "eth0", netns::Counter::DroppedOnSending);
     let dropped = || lab.hosts().iter().map(of).sum::<Result<u64>>();
@@ -200,8 +200,13 @@ fn keys_and_the_password_change_without_a_lost_packet() {
         }
         for host in lab.hosts() {
             wait_until("the end of the change", || {
-                Ok(host.weave(&["password", "finish"])?.success())
+                Ok(host
+                    .report()?
+                    .router
+                    .password_change
+                    .is_none_or(|change| change.is_complete()))
             })?;
+            host.weave(&["password", "finish"])?.ok()?;
         }
 
         // All IPsec states from before the change are replaced.

@@ -310,7 +310,7 @@ fn doctor_suggests_rules_for_nftables_tables_of_the_administrator() {
         }
         site.check("after the suggested changes")?;
         site.check_routed(machine, "after the suggested changes")?;
-        let output = host.weave(&["doctor"])?.stdout;
+        let output = host.weave(&["doctor"])?.findings()?;
         ensure!(!output.contains("firewall's chain"), "{output}");
 
         // After `reset`, only the suggested rules (`iifname ...`) remain in addition to the administrator's own.
@@ -363,7 +363,7 @@ fn firewall_with_firewalld() {
         // Routed traffic passes without further settings, and `doctor` finds no chain that drops it.
         site.route_through(lab, host, machine)?;
         site.check_routed(machine, "after expose")?;
-        let output = host.weave(&["doctor"])?.stdout;
+        let output = host.weave(&["doctor"])?.findings()?;
         ensure!(!output.contains("firewall's chain"), "{output}");
 
         // All traffic still passes after a reload of firewalld.

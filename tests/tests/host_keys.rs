@@ -53,20 +53,13 @@ fn join(host: &Host, admin: &Host, options: &[&str]) -> Result<()> {
 
 /// Runs `join` with these arguments, and waits for the connection.
 fn join_with(host: &Host, admin: &Host, args: &[&str]) -> Result<()> {
-    let output = enter(host, "join", args)?;
-    // A busy machine may need longer than the command waits.
-    ensure!(
-        output.success() || output.stdout.contains("keeps trying"),
-        "{output}"
-    );
+    enter(host, "join", args)?.ok()?;
     host.wait_connection_to(admin, &["established"]).map(drop)
 }
 
-/// Revokes a host. A busy machine may need longer for the confirmations than the command waits.
+/// Revokes a host, which all others must confirm.
 fn revoke_host(admin: &Host, name: &str) -> Result<()> {
-    let output = admin.weave(&["revoke", name])?;
-    ensure!([0, UNCONFIRMED].contains(&output.code), "{output}");
-    Ok(())
+    admin.weave(&["revoke", name])?.ok().map(drop)
 }
 
 /// Returns the nicknames of the hosts that, by the output of `revoke`, joined with the same token.
@@ -159,7 +152,7 @@ fn a_token_admits_one_host_and_a_bad_one_changes_nothing() {
         );
         let file = member.run_dir().with_extension("token");
         fs::write(&file, &used)?;
-        enter(member, "join", &["--token-file", &file.to_string_lossy()])?;
+        enter(member, "join", &["--token-file", &file.to_string_lossy()])?.ok()?;
         member.wait_connection_to(admin, &[ENCRYPTED])?;
         wait_output(member, "weave-ctl status", &["Range: 10.40.0.0/16"])?;
         admin.weave(&["invite", "--withdraw", &withdrawn])?.ok()?;
@@ -363,7 +356,7 @@ fn a_cluster_moves_from_its_password_to_keys_without_a_lost_packet() {
 
             // The host that was left out joins, and keeps its containers.
             left.weave(&["stop"])?.ok()?;
-            enter(left, "join", &[&invite(first, &[])?])?;
+            enter(left, "join", &[&invite(first, &[])?])?.ok()?;
             ends[2].container.wait_ping(ends[0].ip)
         });
 }
@@ -547,7 +540,7 @@ fn an_ephemeral_host_is_cut_off_without_its_daemon_and_joins_again() {
         wait_output(admin, "weave-ctl ls", &["disconnected"])?;
         let has_exposed = format!("echo $(ip -o address show dev weave | grep -c ' {exposed}/') addresses");
         wait_output(guest, &has_exposed, &["0 addresses"])?;
-        ensure!(!admin.weave(&["doctor"])?.stdout.contains("in use twice"));
+        ensure!(!admin.weave(&["doctor"])?.findings()?.contains("in use twice"));
 
         // Once they are free, the guest uses them again.
         for stranger in &strangers {

@@ -468,7 +468,7 @@ fn going_back_puts_the_current_state_into_weavedb() {
                 has_interface(&kept).map(|has| has.then_some(()))
             })?;
             ensure!(!has_interface(&ended)?, "a detached container was attached again");
-            ensure!(first.weave(&["dns-lookup", "ended"])?.stdout.is_empty());
+            ensure!(first.weave(&["dns-lookup", "ended"])?.ok()?.is_empty());
             let addresses = first.exec(&["ip", "-4", "address", "show", "weave"])?.ok()?;
             ensure!(!addresses.contains("inet"), "{addresses}");
             Ok(())

@@ -26,7 +26,7 @@ fn check_all_sizes(from: &Container, to: &Endpoint) -> Result<()> {
 fn no_firewall_finding(host: &Host) -> Result<()> {
     // `doctor` also suspects a firewall until the peers' reports of their established connections have arrived.
     wait_for("doctor to suspect no firewall", LIMIT, || {
-        let printed = host.weave(&["doctor"])?.stdout;
+        let printed = host.weave(&["doctor"])?.findings()?;
         ensure!(!printed.contains("firewall"), "{printed}");
         Ok(Some(()))
     })
@@ -138,7 +138,7 @@ fn the_fast_path_adapts_to_a_smaller_path_mtu() {
         // The check is repeated, because a late heartbeat moves the connection to sleeve for a while, and `doctor` does
         // not report the path MTU meanwhile.
         wait_for("doctor to report the path MTU", LIMIT, || {
-            let printed = first.weave(&["doctor"])?.stdout;
+            let printed = first.weave(&["doctor"])?.findings()?;
             ensure!(printed.contains("path MTU of 1400 to h2"), "{printed}");
             Ok(Some(()))
         })?;

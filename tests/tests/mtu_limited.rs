@@ -137,9 +137,11 @@ fn a_path_that_sends_icmp_errors_is_followed() {
         });
 }
 
-/// Sends an ICMP error from `forger`, which says that sleeve's packets from `victim` to `peer` must not exceed 600 bytes.
+/// Sends an ICMP error from `forger`, which says that sleeve's packets from `victim` to `peer` must not exceed 1300 bytes.
+/// Newer kernels believe no value below 1280.
 fn forge_too_big(forger: &Host, victim: Ipv4Addr, peer: Ipv4Addr) -> Result<()> {
-    let mut icmp = vec![3, 4, 0, 0, 0, 0, 2, 88];
+    let mut icmp = vec![3, 4, 0, 0, 0, 0];
+    icmp.extend(1300u16.to_be_bytes());
     icmp.write_all(&[0x45, 0, 5, 220, 0, 0, 0x40, 0, 64, 17, 0, 0])?;
     icmp.extend([victim.octets(), peer.octets()].concat());
     icmp.extend([6783u16, 6783, 1480, 0].map(u16::to_be_bytes).concat());
@@ -182,7 +184,7 @@ fn a_forged_icmp_error_changes_no_mtu() {
             wait_for("the kernel to believe the error", LIMIT, || {
                 forge_too_big(second, first.ipv4()?, second.ipv4()?)?;
                 let route = first.sh(&format!("ip route get {}", second.address()))?;
-                Ok(route.contains("mtu 600").then_some(()))
+                Ok(route.contains("mtu 1300").then_some(()))
             })?;
             let (one, two) = first_and_last(&ends)?;
             let check = || {

@@ -114,22 +114,25 @@ fn launch(lab: &Lab) -> Result<Vec<Endpoint>> {
 /// `reached` are the containers that get a group to which the first one on
 /// the last host listens: without BPF, all those of a host through which it passes.
 fn check_line(lab: &Lab, reached: &str) -> Result<()> {
-    let (ends, mut fastest) = (launch(lab)?, Duration::MAX);
+    let ends = launch(lab)?;
     for (group, link_local) in GROUPS.into_iter().zip(LINK_LOCAL) {
         wait_spread(lab, &ends, group, "--", "---")?;
         wait_spread(lab, &ends, link_local, "xx", "xxx")?;
+
+        let mut fastest = Duration::MAX;
         for (listener, links, containers) in [(2, "xx", reached), (1, "x-", "x--")] {
             let (socket, joined) = (join(&ends[listener].container, group)?, Instant::now());
             wait_stream(&ends[0].container, group, &socket)?;
             fastest = fastest.min(joined.elapsed());
             wait_spread(lab, &ends, group, links, containers)?;
         }
+
+        // Without IGMP or MLD it would take up to a minute. The machine may be busy, so one of the two is enough.
+        ensure!(
+            fastest < Duration::from_secs(5),
+            "the first datagram for {group} took {fastest:?}"
+        );
     }
-    // The machine may be busy, so one of the four is enough. Without IGMP and MLD it would take up to a minute.
-    ensure!(
-        fastest < Duration::from_secs(1),
-        "the first datagram took {fastest:?}"
-    );
     Ok(())
 }
 
@@ -282,15 +285,12 @@ fn no_report_suppresses_that_of_another_container() {
         let count = "table netdev t { counter c { }; chain in { type filter hook ingress device ethwe priority 0;
                      igmp type membership-report-v2 counter name c; icmpv6 type mld-listener-report counter name c; }; }";
         second.exec(&["nft", count])?.ok()?;
-        wait_for("reports that the second container does not hear", LIMIT, || {
-            second.exec(&["nft", "reset counter netdev t c"])?.ok()?;
-            for group in GROUPS {
-                wait_stream(second, group, &join(first, group)?)?;
-            }
-            let heard = second.exec(&["nft", "list counter netdev t c"])?.ok()?;
-            ensure!(heard.contains("packets 0"), "{heard}");
-            Ok(Some(()))
-        })
+        for group in GROUPS {
+            wait_stream(second, group, &join(first, group)?)?;
+        }
+        let heard = second.exec(&["nft", "list counter netdev t c"])?.ok()?;
+        ensure!(heard.contains("packets 0"), "{heard}");
+        Ok(())
     });
 }
 

@@ -288,7 +288,8 @@ fn a_relay_never_has_the_plain_text() {
             .ok()?;
         for host in [left, right] {
             let token = relay.weave(&["invite", "--token-only"])?.ok()?;
-            host.weave(&["join", "--no-restart", "--nickname", &host.name(), token.trim()])?;
+            host.weave(&["join", "--no-restart", "--nickname", &host.name(), token.trim()])?
+                .ok()?;
             host.wait_connection_to(relay, &["established"])?;
         }
         let (one, two) = (left.endpoint("c")?, right.endpoint("c")?);
@@ -299,8 +300,7 @@ fn a_relay_never_has_the_plain_text() {
         ensure!(!has_in_memory(relay)?, "the relay has decrypted a frame");
         ensure!(has_in_memory(right)?, "the search is blind");
 
-        // On a busy machine the confirmations may take too long, which gives the status 2.
-        relay.sh(&format!("weave-ctl revoke {} || [ $? = 2 ]", left.name()))?;
+        relay.weave(&["revoke", &left.name()])?.ok()?;
         wait_for("the end of the session", LIMIT, || {
             Ok(right.report()?.router.indirect_peers.is_empty().then_some(()))
         })?;
@@ -374,7 +374,7 @@ fn frames_go_over_tcp_while_udp_is_blocked() {
             internet.at_router(hidden, "nft add rule inet nat passing meta l4proto udp drop")?;
             wait_both(true)?;
             // A stream that is cut is opened again.
-            hidden.sh("ss -K dport = :443")?;
+            hidden.sh("ss -HK dport = :443 | grep :443")?;
             wait_answers(&pings, 50)
         });
     }

@@ -67,7 +67,10 @@ fn wait_dropped(host: &Host, sender: &str, is_dropped: bool) -> Result<()> {
     wait_for("status and doctor", LIMIT, || {
         for command in ["status", "doctor"] {
             let printed = host.weave(&[command])?.stdout;
-            ensure!(printed.contains(&text) == is_dropped, "{printed}");
+            ensure!(
+                !printed.is_empty() && printed.contains(&text) == is_dropped,
+                "{printed}"
+            );
         }
         Ok(Some(()))
     })

@@ -134,7 +134,9 @@ fn docker_containers_get_netkit_and_are_listed_by_stop_for_weave_net() {
         let advice = engine.weave(&["stop", "--for-weave-net", "--db-prefix", &prefix])?;
         let state = std::fs::read(format!("{prefix}data.db"))?;
         ensure!(
-            advice.stderr.contains("netkit") && String::from_utf8_lossy(&state).contains(&id),
+            advice.success()
+                && advice.stderr.contains("netkit")
+                && String::from_utf8_lossy(&state).contains(&id),
             "{advice}"
         );
         Ok(())

@@ -127,6 +127,7 @@ fn traffic_passes_with_xdp() {
             lab.launch_all(&[&format!("--xdp={mode}")])?;
             let ends = attach_all(lab)?;
             wait_all_pings(&ends)?;
+            lab.host(2)?.sh("ip link show eth0 | grep xdp")?;
             let [first, middle, last] = ends.as_slice() else {
                 anyhow::bail!("the lab does not have three hosts")
             };

@@ -5,9 +5,9 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 
 use anyhow::{Result, ensure};
-use weave_tests::endpoints::{answered, attach_all, longest_ping_gap};
+use weave_tests::endpoints::{attach_all, check_no_loss};
 use weave_tests::lab::{Host, Lab, Options, Plan, netns};
-use weave_tests::process::{Background, LIMIT, wait_for};
+use weave_tests::process::{LIMIT, wait_for};
 
 const OLD_PASSWORD: &str = "correct horse battery staple";
 const NEW_PASSWORD: &str = "Jx0bVb0fRGDhT7q1y9Z5nG0c8mWkqvuE";
@@ -26,19 +26,6 @@ fn wait_status(host: &Host, code: i32, expected: &[&str]) -> Result<()> {
         ensure!(output.code == code && all, "{output}");
         Ok(Some(()))
     })
-}
-
-/// Stops a running `ping` and checks that no sequence number is missing between its responses.
-fn check_no_loss(pings: Background) -> Result<()> {
-    // The test may need less time than a meaningful number of pings.
-    wait_for("more than ten ping responses", LIMIT, || {
-        let count = answered(&pings.printed()?).len();
-        Ok((count > 10).then_some(()))
-    })?;
-    let printed = pings.interrupt(LIMIT)?.stdout;
-    let lost = longest_ping_gap(&printed);
-    ensure!(lost == 0, "{lost} consecutive pings were lost");
-    Ok(())
 }
 
 /// Three peers change the password one after another, while a container pings containers on the other two hosts.

@@ -96,7 +96,7 @@ fn a_docker_network_connects_two_hosts_and_survives_a_restart() {
             Ok((set == "5000\n").then_some(()))
         })?;
         // `doctor` would report a bridge port without BPF programs. The plugin's ports are named `vethwl…`.
-        let doctor = one.weave(&["doctor"])?.stdout;
+        let doctor = one.weave(&["doctor"])?.findings()?;
         ensure!(!doctor.contains("vethwl"), "{doctor}");
 
         // `stop` does not affect attached containers. It keeps the network as long as containers use it, and prints
@@ -229,7 +229,7 @@ fn stopped_containers_start_whatever_happens_to_the_network() {
             engine.launch(args)
         };
         let start = || {
-            wait_for("the start of db", LIMIT, || host.sh("docker start db").map(Some))?;
+            host.sh("docker start db")?;
             wait_resolved(host, "alias", &[Ipv4Addr::new(10, 32, 0, 77)])
         };
         engine.launch(&[])?;
@@ -246,7 +246,7 @@ fn stopped_containers_start_whatever_happens_to_the_network() {
 
         // Another default subnet applies once no container runs, or has a fixed address outside it.
         let wait_kept = || {
-            wait_for("the finding", LIMIT, || Ok(engine.weave(&["doctor"])?.stdout.contains("docker-network").then_some(())))
+            wait_for("the finding", LIMIT, || Ok(engine.weave(&["doctor"])?.findings()?.contains("docker-network").then_some(())))
         };
         relaunch(&["--ipalloc-default-subnet=10.32.0.0/24"])?;
         wait_kept()?;

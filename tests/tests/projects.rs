@@ -88,7 +88,7 @@ fn two_projects_keep_their_names_apart() {
         // `shop` is a top-level domain.
         wait_answer(&one, &shop_web, "db.shop", &[])?;
         // The first query of a container comes before Docker has reported its start.
-        let first = sh(&one, "cd shop; docker compose run --rm --no-deps -T web busybox nslookup -type=a db. || true")?;
+        let first = sh(&one, "cd shop; docker compose run --rm --no-deps -T web sh -c 'busybox nslookup -type=a db. || true'")?;
         ensure!(!parse_answer(&first).contains(&wiki_db), "{first}");
 
         let full = "db.shop.weave.local, db.wiki.weave.local";
@@ -109,7 +109,7 @@ fn two_projects_keep_their_names_apart() {
 
         // Docker's own server, which answers while the daemon is away, knows only the wiki's `db`.
         one.weave(&["stop", "--keep-traffic"])?.ok()?;
-        let away = sh(&one, &format!("docker exec {shop_web} busybox timeout 2 busybox nslookup -type=a db. || true"))?;
+        let away = sh(&one, &format!("docker exec {shop_web} sh -c 'busybox timeout 2 busybox nslookup -type=a db. || true'"))?;
         ensure!(parse_answer(&away).is_empty(), "{away}");
         wait_answer(&one, &wiki_web, "db", &[wiki_db])?;
         one.launch(&["--resume"])?;

@@ -76,7 +76,7 @@ fn hosts_reconnect_after_address_changes() {
             host.weave(&["stop"])?.ok()?;
         }
         third.wait_connections(0, "")?;
-        let findings = third.weave(&["doctor"])?.stdout;
+        let findings = third.weave(&["doctor"])?.findings()?;
         ensure!(!findings.contains("peers-lost"), "{findings}");
         Ok(())
     });
@@ -122,7 +122,7 @@ fn a_peer_whose_name_resolves_later_is_connected() {
             ensure!(targets == "two.test\n", "{targets}");
             // The launch does not wait for a slow lookup, and `doctor` reports only lookups that have ended.
             wait_for("the finding about the name", RETRY_LIMIT, || {
-                let findings = first.weave(&["doctor"])?.stdout;
+                let findings = first.weave(&["doctor"])?.findings()?;
                 ensure!(findings.contains("target-unresolved"), "{findings}");
                 Ok(Some(()))
             })?;

@@ -99,12 +99,7 @@ fn create_cluster(scene: &Scene<'_>) -> Result<()> {
     admin.sh("weave init --trusted-subnets=198.51.1.0/24,198.51.2.0/24")?;
     for (name, options) in [("host2", ""), ("worker", "--ephemeral")] {
         let join = admin.sh(&format!("weave invite {options}"))?;
-        // The command fails if it has waited too long, but the daemon keeps trying.
-        let joined = scene.host(name)?.run(&["sh", "-c", &join])?;
-        wait_for("the new host", LIMIT, || {
-            admin.sh(&format!("weave ping {name}")).map(Some)
-        })
-        .context(joined)?;
+        scene.host(name)?.sh(&join)?;
     }
     Ok(())
 }

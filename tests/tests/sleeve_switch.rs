@@ -111,11 +111,17 @@ fn check_switch(
         );
     }
 
-    // The interruptions are printed, but have no limit, because the machine may be busy. `eprintln!` cannot be used,
-    // because the test harness hides its output.
+    // `eprintln!` cannot be used, because the test harness hides its output.
     let _ignored = writeln!(
         std::io::stderr(),
         "longest interruptions: pings {silence:.2?}; TCP {gap_to_sleeve:.2?} on the change to sleeve, {gap_to_fastdp:.2?} on the return"
+    );
+
+    // A change takes seconds. Only one that has waited for the probes of an idle path takes this long.
+    let longest = silence.max(gap_to_sleeve).max(gap_to_fastdp);
+    ensure!(
+        longest < Duration::from_secs(25),
+        "traffic has stopped for {longest:?}"
     );
     Ok(())
 }

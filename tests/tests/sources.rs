@@ -78,8 +78,8 @@ fn keepalived_fails_over_between_two_hosts() {
         client.no_ping(FLOATING.parse::<std::net::IpAddr>()?)?;
         one.weave(&["attach", "--allow-source", FLOATING, "lb"])?.ok()?;
         wait_served_by(&one)?;
-        let doctor = one.weave(&["doctor"])?;
-        ensure!(!doctor.stdout.contains("packets of lb"), "{doctor}");
+        let doctor = one.weave(&["doctor"])?.findings()?;
+        ensure!(!doctor.contains("packets of lb"), "{doctor}");
 
         two.run_with(
             "box",

@@ -92,6 +92,7 @@ fn check_features(systemd: &Systemd<'_>) -> Result<()> {
 
     // The log contains no refused operation. First letters are omitted to match both upper and lower case.
     let log = systemd.log()?;
+    ensure!(log.contains("Our name is"), "{log}");
     for refusal in [
         "WARN",
         "not permitted",

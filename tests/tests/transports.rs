@@ -150,15 +150,11 @@ fn packets_that_an_ipsec_policy_covers_never_skip_the_stack() {
         second.sh(&policies(second, first, "mark 9"))?;
         second.wait_connection_to(first, &["established unencrypted fastdp", "IPsec policy"])?;
         let decapsulated = || {
-            Ok::<_, anyhow::Error>(
-                second
-                    .report()?
-                    .fast_datapath
-                    .context("no fast path")?
-                    .counters
-                    .get("decap")
-                    .copied(),
-            )
+            let counters = second.report()?.fast_datapath.context("no fast path")?.counters;
+            counters
+                .get("decap")
+                .copied()
+                .context("no counter of received frames")
         };
         wait_for("frames to arrive only through the stack", LIMIT, || {
             let before = decapsulated()?;

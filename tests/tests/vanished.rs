@@ -64,14 +64,13 @@ fn addresses_and_names_of_vanished_containers_are_released() {
         // `detach` also accepts the ID of a process that has ended, whose network namespace never had a name.
         let process = host.spawn(&["unshare", "--net", "sleep", "600"])?;
         let id = format!("pid:{}", process.pid());
-        let address = wait_for("the process to have its own network namespace", LIMIT, || {
-            host.weave(&["attach", &id])?.ok().map(Some)
+        wait_for("the process to have its own network namespace", LIMIT, || {
+            let name = std::fs::read_to_string(format!("/proc/{}/comm", process.pid()))?;
+            Ok((name == "sleep\n").then_some(()))
         })?;
+        let address = host.weave(&["attach", &id])?.ok()?;
         drop(process);
-        let detached = wait_for("the process to end", LIMIT, || {
-            let detached = host.weave(&["detach", &id])?.ok()?;
-            Ok(Some(detached).filter(|addresses| !addresses.trim().is_empty()))
-        })?;
+        let detached = host.weave(&["detach", &id])?.ok()?;
         ensure!(detached == address, "detach printed {detached}, attach {address}");
 
         // Addresses are released without any command, whether the container ends while the daemon runs or while it does

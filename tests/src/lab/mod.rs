@@ -378,10 +378,18 @@ impl Lab {
     /// If the admin does not learn of the host within the time limit, or refuses.
     pub fn grant(&self, host: &Host, prefix: &str) -> Result<()> {
         let admin = self.admin()?;
-        crate::process::wait_for("the grant", crate::process::LIMIT, || {
-            let granted = admin.weave(&["grant", &host.name(), "--address", prefix])?;
-            granted.ok().map(|_| Some(()))
-        })
+        crate::process::wait_for("the host in the roster", crate::process::LIMIT, || {
+            let hosts = admin.report()?.cluster.context("the admin has no key")?.hosts;
+            Ok(hosts
+                .iter()
+                .any(|known| known.nick_name == host.name())
+                .then_some(()))
+        })?;
+
+        admin
+            .weave(&["grant", &host.name(), "--address", prefix])?
+            .ok()
+            .map(drop)
     }
 
     /// Lets every host use the addresses of a prefix; see [`Lab::grant`].

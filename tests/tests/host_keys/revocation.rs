@@ -72,7 +72,7 @@ fn revoke(lab: &Lab, options: &[&str]) -> Result<()> {
             "the next hop and the IPsec states to go",
             Duration::from_secs(30),
             || {
-                let states = host.sh("ip xfrm state || true")?;
+                let states = host.sh("ip xfrm state")?;
                 let is_gone = !ends[3]
                     .container
                     .exec(&["ping", "-c1", "-W1", &end.ip.to_string()])?
@@ -210,7 +210,7 @@ fn the_confirmations_of_an_earlier_namesake_do_not_count_for_a_later_one() {
         init(admin, &[])?;
         join(rogue, admin, &[])?;
         join(member, admin, &[])?;
-        wait_output(admin, "weave-ctl revoke h2", &[ALL_CONFIRMED])?;
+        revoke_host(admin, "h2")?;
         rogue.weave(&["reset", "--force"])?.ok()?;
         join(rogue, admin, &[])?;
 
@@ -240,8 +240,9 @@ fn a_host_that_returns_before_its_addresses_are_reclaimed_needs_no_grant() {
         let engine = Engine::start(returning)?;
         let enter_cluster = || {
             let token = invite(admin, &[])?;
-            // Its status is ignored, as a busy machine may need longer than the command waits.
-            engine.weave(&["join", "--no-restart", "--nickname=h2", &token])?;
+            engine
+                .weave(&["join", "--no-restart", "--nickname=h2", &token])?
+                .ok()?;
             returning.wait_connection_to(admin, &["established"])
         };
         init(admin, &[])?;

@@ -86,7 +86,7 @@ fn a_member_hides_no_outside_name_through_a_search_list() {
         }
         wait_resolved(&engine, "sandbox", "example.dev", OUTSIDE)?;
         let found = engine.sh("docker exec sandbox busybox nslookup example.dev.weave.local. || true")?;
-        ensure!(!found.contains(&own[0].to_string()), "{found}");
+        ensure!(found.contains("Server:") && !found.contains(&own[0].to_string()), "{found}");
         for name in ["example.dev", "example.dev."] {
             wait_checked(&engine, "sandbox", name, &OUTSIDE.to_string())?;
         }

@@ -30,6 +30,9 @@ pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
     ];
     ensure!(writes == expected, "{writes:#?}");
     if !cluster.has_admission_policies()? {
+        // Only the oldest Kubernetes of the lab may lack them.
+        let version = cluster.kubectl("get --raw=/version")?;
+        ensure!(version.contains("v1.20."), "no admission policies on {version}");
         return Ok(());
     }
 

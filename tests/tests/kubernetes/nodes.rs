@@ -99,7 +99,7 @@ fn a_deleted_node_is_cut_off_although_it_knows_the_password() {
             Ok(())
         })?;
         step("it dials again with the right password", || {
-            h2.weave(&["connect", &h1.address().to_string()])?;
+            h2.weave(&["connect", &h1.address().to_string()])?.ok()?;
             let pings = netns::run_in(&leaves.netns, &["ping", "-c3", "-W1", &stays.ip.to_string()])?;
             ensure!(pings.ok().is_err() && h1.report()?.router.peers.len() == 1);
             Ok(())

@@ -38,6 +38,8 @@ impl Server {
                 eventually(&format!("the end of answers from {}", self.pod.name), || {
                     check_blocked(client, to)
                 })?;
+                // On a busy machine, one of many attempts may get no answer by chance.
+                check_blocked(client, to)?;
             }
             for client in allowed {
                 ensure!(reach(&client.netns, to, &self.pod)? == client.ip);
@@ -127,7 +129,10 @@ fn policies_apply_to_pods_and_services() {
         let specs = [("web", "h2"), ("db", "h2"), ("near", "h2"), ("far", "h1")];
         let [web, db, near, far] = cluster.run_pods(specs.map(|(name, node)| pod_spec(name, node)))?;
         let (web, db) = (Server::start(cluster, web)?, Server::start(cluster, db)?);
-        step("all is open without a policy", || db.expect(&[&near, &far], &[]))?;
+        step("all is open without a policy", || {
+            db.expect(&[&near, &far], &[])?;
+            web.expect(&[&near, &far], &[])
+        })?;
         step("ingress follows the labels of pods", || {
             let mut spec = pods("name", "web");
             // The TCP port with the name `web`, and all UDP ports.

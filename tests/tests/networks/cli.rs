@@ -160,9 +160,7 @@ fn docker_gets_and_loses_a_network_with_it() {
         let refusal = engine.weave(&["network", "rm", "db"])?.fails_with(1)?;
         ensure!(refusal.contains("still use"), "{refusal}");
         engine.docker(&["rm", "--force", "fixed"])?.ok()?;
-        wait_for("the removal", LIMIT, || {
-            engine.weave(&["network", "rm", "db"])?.ok().map(Some)
-        })?;
+        engine.weave(&["network", "rm", "db"])?.ok()?;
         ensure!(
             !engine
                 .sh("docker network ls --format '{{.Name}}'")?

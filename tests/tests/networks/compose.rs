@@ -118,7 +118,11 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
             };
             Ok((exists("shop_back") && exists("staging_back")).then_some(()))
         })?;
-        expect(one, "! weave-ctl doctor --json | grep volume-split", &[])?;
+        expect(
+            one,
+            r#"found=$(weave-ctl doctor --json || [ $? = 1 ]) && ! echo "$found" | grep volume-split"#,
+            &[],
+        )?;
 
         // The database moves.
         expect(

@@ -22,7 +22,10 @@ fn refuses(engine: &Engine, command: &str, reason: &str) -> Result<()> {
 fn wait_printed(engine: &Engine, command: &[&str], is_expected: impl Fn(&str) -> bool) -> Result<()> {
     wait_for("the expected output", LIMIT, || {
         let printed = engine.weave(command)?.stdout;
-        ensure!(is_expected(&printed), "{command:?}: {printed}");
+        ensure!(
+            !printed.is_empty() && is_expected(&printed),
+            "{command:?}: {printed}"
+        );
         Ok(Some(()))
     })
 }
@@ -91,11 +94,12 @@ fn docker_networks_are_named_networks() {
         // Docker would have given this subnet to its gateway bridge.
         one.weave(&["network", "create", "--subnet=172.18.0.0/16", "usual"])?
             .ok()?;
-        let chosen =
-            || one.sh("docker network create later; docker network inspect later; docker network rm later");
-        wait_for("Docker to avoid the subnet", LIMIT, || {
-            Ok((!chosen()?.contains("172.18.")).then_some(()))
+        wait_for("the reservation", LIMIT, || {
+            Ok(one.sh("ip route")?.contains("172.18.0.0 ").then_some(()))
         })?;
+        let chosen =
+            one.sh("docker network create later; docker network inspect later; docker network rm later")?;
+        ensure!(!chosen.contains("172.18."), "{chosen}");
         one.weave(&["network", "rm", "usual"])?.ok()?;
         wait_for("the end of the reservation", LIMIT, || {
             Ok((!one.sh("ip route")?.contains("172.18.0.0 ")).then_some(()))

@@ -217,9 +217,9 @@ fn a_directory_publishes_and_withdraws_its_documents() {
         one.launch(&[&option, &two.address().to_string()])?;
         for host in lab.hosts() {
             wait_for("the withdrawal", LIMIT, || {
-                Ok((!list(host)?.contains("second")).then_some(()))
+                let listed = list(host)?;
+                Ok((listed.contains("applied on h1") && !listed.contains("second")).then_some(()))
             })?;
-            wait_text("applied on h1", || list(host))?;
         }
         Ok(())
     });

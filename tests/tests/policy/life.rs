@@ -142,14 +142,6 @@ fn a_reused_address_does_not_inherit_permissions() {
             let cidr = format!("{}/12", client.ip);
             let attached = host.weave(&["attach", &cidr, &container.id()])?;
             ensure!(attached.success(), "{attached}");
-            // `attach` waits only three seconds for a busy host, and then warns that it may still have the old rules.
-            if attached.stderr.contains("has not confirmed") {
-                let [from, to] = [client.ip.to_string(), format!("{}:80", server.ip)];
-                wait_for("the rules on the server's host", LIMIT, || {
-                    let check = lab.host(2)?.weave(&["policy", "check", &from, &to])?;
-                    Ok((check.code == 2).then_some(()))
-                })?;
-            }
             let next = App {
                 container,
                 ip: client.ip,

@@ -188,7 +188,7 @@ fn the_own_address_survives_a_live_restore_and_doctor_names_what_the_engine_prev
         }
 
         site.engine.sh("docker rm -f web")?;
-        let findings = site.engine.weave(&["doctor"])?.stdout;
+        let findings = site.engine.weave(&["doctor"])?.findings()?;
         ensure!(!findings.contains("container-degraded"), "{findings}");
         Ok(())
     });

@@ -176,7 +176,7 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
         // A short name needs its search domain in the label, and is then no denial.
         site.expect("box", &[], &["git:443"])?;
         site.wait_printed("flows --denied box", &["box git 53/udp"])?;
-        site.engine.sh("! weave-ctl flows --denied box | grep -E 'mail +53/udp'")?;
+        site.engine.sh(r#"flows=$(weave-ctl flows --denied box); ! echo "$flows" | grep -E 'mail +53/udp'"#)?;
         let options = ["--name=short", "--net=weave", "--dns-search=example.com", "--label=weave.egress=git:443"];
         site.engine.run_with("box", &options)?;
         site.wait_printed("policy check short git:443", &["denied", "such as git.example.com"])?;
@@ -416,7 +416,7 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
         site.wait_printed("policy list", &["Label weave.egress enforce 1"])?;
         site.wait_printed("flows", &["job1 example.org", "job2 example.org", "job3 example.org"])?;
 
-        let findings = engine.weave(&["doctor"])?.stdout;
+        let findings = engine.weave(&["doctor"])?.findings()?;
         ensure!(!findings.contains("NET_RAW"), "{findings}");
         let _raw = site.run("raw", &format!("--net=weave {label}"))?;
         wait_for("a note about raw sockets", LIMIT, || {
@@ -442,7 +442,7 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
         site.expect("wildcard", &["outside.example.com:80"], &["many.example.com:80"])?;
 
         engine.sh("docker rm -f late")?;
-        wait_for("the end of the finding", LIMIT, || Ok((!engine.weave(&["doctor"])?.stdout.contains("weave.egress")).then_some(())))?;
+        wait_for("the end of the finding", LIMIT, || Ok((!engine.weave(&["doctor"])?.findings()?.contains("weave.egress")).then_some(())))?;
         engine.sh("docker network create -o com.docker.network.container_iface_prefix=net odd")?;
         let _plain = site.run("plain", "--net=odd")?;
         engine.weave(&["stop"])?.ok()?;

@@ -595,8 +595,11 @@ mod tests {
             let socket = netlink_sys::Socket::new(netlink_sys::protocols::NETLINK_NETFILTER)?;
             crate::raw_netlink::exchange(&socket, &batch, |_| {}).map(|()| socket)
         });
-        // The flag exists since Linux 5.12.
-        let Ok(owner) = owner.await.unwrap() else { return };
+        let owner = match owner.await.unwrap() {
+            // The flag exists since Linux 5.12, and no table can have an owner before.
+            Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => return,
+            result => result.unwrap(),
+        };
         assert!(clear(&ns).await.is_err());
         drop(owner);
         clear(&ns).await.unwrap();

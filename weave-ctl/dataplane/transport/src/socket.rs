@@ -200,7 +200,8 @@ mod tests {
         assert_eq!(canonical(remote).ip(), local);
 
         let v6 = SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port);
-        if listen(Some(v6.ip()), 0).is_ok() {
+        // A machine may have IPv6 turned off.
+        if std::net::TcpListener::bind((v6.ip(), 0)).is_ok() {
             let _stream = dial(v6, None).await.unwrap();
             assert_eq!(canonical(listener.accept().await.unwrap().1).ip(), v6.ip());
         }

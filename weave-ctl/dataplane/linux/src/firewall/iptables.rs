@@ -480,13 +480,10 @@ mod tests {
     async fn tables_that_drop_nothing_are_not_changed() {
         let ns = new_netns();
         let mut chains = Chains::default();
-        match chains
+        let outcome = chains
             .reconcile(&ns, &traffic(&["10.32.0.0/12"]), Backends::All)
-            .await
-        {
-            Err(NetError::NoProgram(_)) => return,
-            result => assert!(!result.unwrap()),
-        }
+            .await;
+        assert!(!outcome.unwrap());
         assert!(!has_legacy(&ns).await);
         let rules = nft::run_program(&ns, "nft", &["list", "ruleset"], String::new()).await;
         assert_eq!(rules.unwrap_or_default(), "");

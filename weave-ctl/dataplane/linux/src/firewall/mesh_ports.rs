@@ -411,10 +411,7 @@ mod tests {
         for behind in ["", "10.0.0.0/8,10.1.0.0/16,fd00::/64"] {
             let script = script(&nl, &links, &ports(behind)).await;
             for _ in 0..2 {
-                match nft::run_script(nl.ns(), script.clone()).await {
-                    Err(NetError::NoProgram(_)) => return,
-                    result => result.unwrap(),
-                }
+                nft::run_script(nl.ns(), script.clone()).await.unwrap();
             }
             let shown = list(nl.ns()).await.unwrap();
             assert_eq!(

@@ -54,10 +54,7 @@ async fn blocking_chains_are_found_and_the_remedy_works() {
             "flush ruleset\ntable inet f {{\nchain below {{ meta mark 1 drop; iifname \"weave\" accept; }}\n\
              chain c {{ type filter hook {hook} priority 0; policy drop; {rules}; }}\n}}\n"
         );
-        match nft::run_script(ns, script).await {
-            Err(NetError::NoProgram(_)) => return,
-            result => result.unwrap(),
-        }
+        nft::run_script(ns, script).await.unwrap();
         let found = find(&nl, &traffic).await;
         assert_eq!(found.len(), usize::from(*drops), "{rules}: {found:?}");
         for blocking in found {
@@ -85,10 +82,9 @@ async fn only_chains_of_other_programs_are_reported() {
     };
     let table =
         |name| format!("table ip {name} {{ chain c {{ type filter hook forward priority 0; drop; }}; }}\n");
-    match nft::run_script(nl.ns(), table(gateway::TABLE) + &table("other")).await {
-        Err(NetError::NoProgram(_)) => return,
-        result => result.unwrap(),
-    }
+    nft::run_script(nl.ns(), table(gateway::TABLE) + &table("other"))
+        .await
+        .unwrap();
     let found = find(&nl, &traffic).await;
     assert_eq!(Vec::from_iter(found.iter().map(|one| &one.chain)), ["ip other c"]);
 }
@@ -166,10 +162,7 @@ async fn check_routed(family: &str, exposed: &str, setting: &'static str, cases:
             "flush ruleset\ntable {family} f {{\nchain c {{ type filter hook forward priority 0; policy drop; \
              {rules}; }}\n}}\n"
         );
-        match nft::run_script(ns, script).await {
-            Err(NetError::NoProgram(_)) => return,
-            result => result.unwrap(),
-        }
+        nft::run_script(ns, script).await.unwrap();
         forward("0").await;
         let found = find(&nl, &traffic).await;
         assert!(
