@@ -19,6 +19,8 @@ const SLOWEST: usize = 5;
 const MAX_NAMED: usize = 25;
 /// Largest number of failed tests in a stage that are repeated. More do not fail by chance.
 const MAX_REPEATED: usize = 3;
+/// Part of the names of the tests that follow the manual. They are never repeated, because a reader gets one attempt.
+const MANUAL_TESTS: &str = "documents::";
 
 /// Result of a test or a stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,7 +144,7 @@ impl Results {
             .count();
         let repeats = finished.len() > 1 && failures <= MAX_REPEATED;
         for (index, mut test) in finished.into_iter().enumerate() {
-            if repeats && test.outcome == Outcome::Failed {
+            if repeats && test.outcome == Outcome::Failed && !test.name.contains(MANUAL_TESTS) {
                 println!("\n{} has failed, and is repeated alone", test.name);
                 if passes_alone(index) {
                     test.outcome = Outcome::Flaky;
@@ -233,6 +235,21 @@ mod tests {
             missing_kernel_feature.skip("esp".to_owned(), Requirement::Esp);
             assert_eq!(missing_kernel_feature.summarize(true), ExitCode::SUCCESS);
         }
+    }
+
+    #[test]
+    fn a_test_of_the_manual_gets_one_attempt() {
+        let finished = ["e2e::dns::lookup", "e2e::documents::guides::getting_started"].map(|name| Finished {
+            name: name.to_owned(),
+            outcome: Outcome::Failed,
+            time: Duration::ZERO,
+        });
+
+        let mut results = Results::default();
+        results.record(finished.into(), |_| true);
+
+        let outcomes: Vec<Outcome> = results.tests.iter().map(|test| test.outcome).collect();
+        assert_eq!(outcomes, [Outcome::Flaky, Outcome::Failed]);
     }
 
     #[test]
