@@ -496,6 +496,24 @@ fn the_service_resumes_a_member_and_opens_no_cluster() {
 
 #[test]
 #[ignore = "needs root"]
+fn the_first_container_can_follow_init_although_the_network_comes_late() {
+    Plan::mesh(1).test("late-network", |lab: &Lab| {
+        let systemd = Systemd::boot(lab.host(1)?)?;
+        systemd.start_docker()?;
+
+        // The daemon creates Docker's network only with this lock, which it gets after it has reported readiness.
+        let hold_lock = "mkdir -p /run/weave; exec 9>/run/weave/weave-network.lock; flock 9
+            { timeout 120 sh -c 'until systemctl is-active weave; do sleep 0.1; done' & } >/dev/null 2>&1";
+        systemd.sh(hold_lock)?;
+
+        systemd
+            .sh("weave-ctl init && docker run --rm --net=weave box sh -c :")
+            .map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn the_journal_knows_which_lines_are_warnings() {
     Plan::mesh(1).test("priority", |lab: &Lab| {
         let systemd = Systemd::boot(lab.host(1)?)?;

@@ -104,7 +104,8 @@ impl std::error::Error for Declined {}
 /// Installs the packages of the programs that are missing.
 ///
 /// # Errors
-/// With [`Declined`] if the user refuses. Also if the system has no apt, or apt fails.
+/// With [`Declined`] if the user refuses. Also if the system has no apt, or apt fails. It then installs as many
+/// of the packages as it can.
 pub fn install(programs: &[Program]) -> Result<()> {
     if programs.iter().all(Program::is_installed) {
         return Ok(());
@@ -125,19 +126,14 @@ pub fn install(programs: &[Program]) -> Result<()> {
     }
 
     let system = System::detect();
-    if !can_install() {
+    let can_be_root = is_root() || find("sudo").is_some();
+    if !(system.has_apt() && can_be_root) {
         bail!("{}", system.advice(&missing));
     }
 
     let packages = system.packages(&missing);
     confirm(&packages)?;
     install_with_apt(&packages)
-}
-
-/// Returns whether [`install`] can do more here than name the packages.
-pub fn can_install() -> bool {
-    let can_be_root = is_root() || find("sudo").is_some();
-    System::detect().has_apt() && can_be_root
 }
 
 /// Asks for permission if there is a terminal.
@@ -181,6 +177,22 @@ fn ask(packages: &[String], mut output: impl Write, mut input: impl BufRead) -> 
 fn install_with_apt(packages: &[String]) -> Result<()> {
     println!("  installing packages: {}", packages.join(" "));
     apt("update -qq", &[])?;
+    if install_together(packages).is_ok() {
+        return Ok(());
+    }
+
+    // apt installs nothing if it lacks one of the packages, but the others are still of use.
+    let mut failed = Vec::new();
+    for package in packages {
+        if install_together(std::slice::from_ref(package)).is_err() {
+            failed.push(package.as_str());
+        }
+    }
+    ensure!(failed.is_empty(), "apt could not install {}", failed.join(" "));
+    Ok(())
+}
+
+fn install_together(packages: &[String]) -> Result<()> {
     // apt must not remove installed packages in favour of new ones.
     apt("install -qq -y --no-install-recommends --no-remove", packages)?;
 

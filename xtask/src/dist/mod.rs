@@ -104,11 +104,13 @@ pub fn run(arguments: &Arguments) -> Result<()> {
         "{} is not empty",
         out.display()
     );
+
     let work = out.join("work");
     fs::create_dir(&work)?;
     let made = make(arguments, key.as_ref(), &work, &out);
     fs::remove_dir_all(&work)?;
     made?;
+
     heading(&out.display().to_string());
     let mut files = fs::read_dir(&out)?
         .map(|entry| Ok(entry?.path()))
@@ -132,11 +134,13 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 fn make(arguments: &Arguments, key: Option<&PublicKey>, work: &Path, out: &Path) -> Result<()> {
     let place = arguments.place.clone().unwrap_or_default();
     let program_for = |arch| arguments.program.clone().map_or_else(|| build::release(arch), Ok);
+
     let architectures = arguments.architectures();
     let crates = architectures.iter().copied().map(crates::contained);
     let crates = crates.collect::<Result<Vec<_>>>()?;
     let notices = licences::notices(crates.iter().flatten())?;
     fs::write(out.join("THIRD-PARTY-LICENSES.txt"), &notices)?;
+
     let generator = program_for(Arch::HOST)?;
     let mut archives = String::new();
     for (arch, crates) in architectures.into_iter().zip(&crates) {
@@ -152,6 +156,7 @@ fn make(arguments: &Arguments, key: Option<&PublicKey>, work: &Path, out: &Path)
             generator: &generator,
             notices: &notices,
         };
+
         let name = format!("weave-{VERSION}-linux-{arch}");
         let sbom = sbom::document(&program, arch, crates)?;
         fs::write(out.join(format!("{name}.cdx.json")), sbom)?;
@@ -161,6 +166,7 @@ fn make(arguments: &Arguments, key: Option<&PublicKey>, work: &Path, out: &Path)
             tar(&directory, &[&name], &archive)?;
             archives += &format!("{}  {name}.tar.gz\n", sha256(&archive)?);
         }
+
         let package = packages::Package {
             directory: directory.join("package"),
             arch,
@@ -176,6 +182,7 @@ fn make(arguments: &Arguments, key: Option<&PublicKey>, work: &Path, out: &Path)
         if arguments.wants(Kind::Rpm) {
             package.rpm(out)?;
         }
+
         let (plugin, rootfs) = (
             directory.join("weave-plugin"),
             directory.join("weave-plugin/rootfs"),
@@ -202,6 +209,7 @@ fn make(arguments: &Arguments, key: Option<&PublicKey>, work: &Path, out: &Path)
             )?;
         }
     }
+
     if arguments.wants(Kind::Archive) {
         let script = template("install.sh")?
             .replace("@URL@", &place.downloads)

@@ -165,6 +165,7 @@ impl Results {
     pub fn summarize(mut self, allows_flaky: bool) -> ExitCode {
         let total: Duration = self.stages.iter().map(|stage| stage.time).sum();
         heading(&format!("Summary, after {} s", total.as_secs()));
+
         self.tests.sort_by_key(|test| Reverse(test.time));
         let print_time = |one: &Finished| println!("{:>7.1} s  {}", one.time.as_secs_f64(), one.name);
         self.stages.iter().for_each(print_time);
@@ -172,6 +173,7 @@ impl Results {
             println!("Slowest tests:");
             self.tests.iter().take(SLOWEST).for_each(print_time);
         }
+
         for error in &self.missing_tools {
             println!("Not installed: {error}");
         }
@@ -184,6 +186,7 @@ impl Results {
         for (tier, count) in &self.later {
             println!("Left out: {count} tests of the {tier} tier. {}.", tier.advice());
         }
+
         for test in self.with_outcome(Outcome::Flaky) {
             println!(
                 "FLAKY: {} failed beside other tests, and passed alone: look for a race",
@@ -193,6 +196,7 @@ impl Results {
         for one in self.with_outcome(Outcome::Failed) {
             println!("FAILED: {}", one.name);
         }
+
         let passed = self
             .tests
             .iter()
@@ -206,6 +210,7 @@ impl Results {
         } else {
             println!("{passed} passed, {failed} failed, {flaky} flaky, {skipped} skipped");
         }
+
         if failed == 0 && (flaky == 0 || allows_flaky) {
             ExitCode::SUCCESS
         } else {

@@ -11,7 +11,7 @@ use std::fs;
 use anyhow::Result;
 
 use super::{Results, Tier};
-use crate::packages::{self, Declined, Program};
+use crate::packages::Program;
 use crate::setup::{self, CNI, DOCKER, PROGRAMS};
 use crate::setup_kubernetes::from_conda_forge;
 use crate::shell::{as_root, target};
@@ -89,23 +89,15 @@ fn install_packages(results: &mut Results, tier: Tier) -> Result<()> {
         programs.extend(LATER_TIERS);
     }
 
-    let Err(error) = setup::install_with_build_tools(&programs) else {
-        return Ok(());
-    };
-    let can_run_labs = PROGRAMS.iter().all(Program::is_installed);
-    if error.is::<Declined>() || (!can_run_labs && !packages::can_install()) {
-        return Err(error);
-    }
-    if !packages::can_install() {
-        return results.optional(Err(error));
-    }
+    let installation = setup::install_with_build_tools(&programs);
 
-    // apt installs nothing if it lacks one of the packages, so find out which one that is.
-    packages::install(&PROGRAMS)?;
-    for program in programs {
-        results.optional(packages::install(&[program]))?;
+    // Tests take these for granted, and declare a requirement only for other programs.
+    let has_essentials = PROGRAMS.iter().chain(&DOCKER).all(Program::is_installed);
+    if has_essentials {
+        results.optional(installation)
+    } else {
+        installation
     }
-    Ok(())
 }
 
 /// Debian has no package for Traefik.

@@ -243,6 +243,7 @@ fn run_in_background(
         warn_of_lost_data(&options).await?;
         range::check(&options, standing, entry).await
     })?;
+
     let absent = absent_addresses(&options)
         .into_iter()
         .map(|absent| absent.to_string());
@@ -250,6 +251,7 @@ fn run_in_background(
     for line in absent {
         note(&format!("WARNING: {line}"));
     }
+
     let mut plan = Plan {
         layers: configured.layers.clone(),
         mode: args.mode,
@@ -261,6 +263,7 @@ fn run_in_background(
         configured.save(env);
     }
     let plan = format!("--plan={}", serde_json::to_string(&plan).map_err(Failure::error)?);
+
     let restarts_service = replaces && !once && restart::systemd::has_options();
     let verb = if restarts_service {
         Verb::Restart
@@ -275,6 +278,7 @@ fn run_in_background(
         };
         block_on(stop::before_restart(env, ended_by))?;
     }
+
     saved::retry_file(&env.paths);
     let start = || spawn::start(&options, &plan, &env.paths, verb);
     let mut starting = start()?;
@@ -299,11 +303,13 @@ fn run_in_background(
     if ready.is_err() && entry.is_some() {
         note("This host now has its key. Fix the cause below, and run the same command again.");
     }
+
     ready?;
     configured.save(env);
     let daemon = Lock::holder(&options.paths.run_dir);
     let is_new_service = starting.is_service() && !replaces;
     drop(starting);
+
     block_on(async {
         if is_new_service {
             plugin::wait_for_docker_network(&options).await;
