@@ -99,7 +99,6 @@ fn a_restored_admin_revives_no_host_or_token_and_reuses_no_address() {
         ensure!(!admin.sh("weave-ctl status")?.contains("Restarts"));
 
         member.sh("weave-ctl launch --resume")?;
-        admin.wait_connection_to(member, &["established"])?;
         admin.sh("weave-ctl restore --confirm")?;
         let mut used = BTreeSet::from([kept, reused, later, exposed]);
         for address in &used {
@@ -221,7 +220,6 @@ fn bad_backups_change_nothing_and_a_replaced_password_stays_replaced() {
         }
         host.sh("rmdir $WEAVE_DATA_DIR/weave-password")?;
         host.sh(&format!("weave-ctl restore - <{file} || test $? = {ON_HOLD}"))?;
-        host.wait_connections(1, "established")?;
         host.sh("weave-ctl restore --confirm")?;
         host.sh("weave-ctl policy list | grep guard")?;
         ensure!(host.config_file().with_file_name("policy.restored/guard.json").exists());
@@ -232,7 +230,6 @@ fn bad_backups_change_nothing_and_a_replaced_password_stays_replaced() {
         let (_later, later) = host.attached("later")?;
         host.sh("weave-ctl stop")?;
         restore(host, &file)?;
-        host.wait_connections(1, "established")?;
         host.sh("weave-ctl restore --confirm")?;
         lab.host(2)?.attached("client")?.0.wait_ping(later)
     });

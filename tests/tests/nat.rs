@@ -374,7 +374,7 @@ fn frames_go_over_tcp_while_udp_is_blocked() {
             internet.at_router(hidden, "nft add rule inet nat passing meta l4proto udp drop")?;
             wait_both(true)?;
             // A stream that is cut is opened again.
-            hidden.sh("ss -HK dport = :443 | grep :443")?;
+            hidden.sh("ss -HKnt dport = :443 | grep :443")?;
             wait_answers(&pings, 50)
         });
     }

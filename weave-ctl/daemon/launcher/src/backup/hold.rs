@@ -11,8 +11,9 @@ use crate::{Env, Failure, Outcome, out};
 
 /// Exit status if the host is still on hold.
 const ON_HOLD: u8 = 2;
-/// Age of the daemon, in seconds, until which hosts are waited for. Those that dial it do so every 6 s.
-const WAIT_SECONDS: u64 = 15;
+/// Time for which the command waits for other hosts, which the user may just have started. Those that dial this one do so
+/// every 6 s.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time that the daemon gets to end the hold by itself after the last answer.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Time that the daemon gets to reconnect the containers after the hold.
@@ -74,21 +75,23 @@ async fn wait_for_containers() -> Outcome {
 
 /// Returns the state of the hold once no further answer is likely; `None` if it has ended.
 async fn wait(env: &Env) -> Result<Option<RestoreProgress>, Failure> {
-    let mut last_awaited = Instant::now();
+    let started = Instant::now();
+    let mut last_awaited = started;
+
     loop {
         let report = env.client().report().await?;
         if let Some(why) = report.cluster.and_then(|cluster| cluster.shut_out) {
             bail!("ERROR: {why}");
         }
-        let process = report.process.unwrap_or_default();
-        let Some(hold) = process.restore else {
+        let Some(hold) = report.process.unwrap_or_default().restore else {
             return Ok(None);
         };
+
         // Hosts that have joined since the backup may still dial one that knows nobody.
         if hold.needs_force() {
             last_awaited = Instant::now();
         }
-        if process.uptime_seconds >= WAIT_SECONDS || last_awaited.elapsed() >= SETTLE_TIME {
+        if started.elapsed() >= ANSWER_TIMEOUT || last_awaited.elapsed() >= SETTLE_TIME {
             return Ok(Some(hold));
         }
         tokio::time::sleep(POLL).await;
