@@ -49,7 +49,7 @@ fn host_state(host: &Host) -> Result<Vec<String>> {
         "nft --stateless list table inet weave",
     ] {
         let words: Vec<&str> = words.split(' ').collect();
-        let shown = host.exec(&words)?.stdout;
+        let shown = host.exec(&words)?.ok()?;
         all.push(shown.split_whitespace().collect::<Vec<_>>().join(" "));
     }
     Ok(all)

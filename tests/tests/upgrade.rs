@@ -151,7 +151,7 @@ fn the_recorded_samples_of_this_data_version_are_read_and_still_written() {
                 "weave-ctl backup - >{backup}; cd $WEAVE_DATA_DIR; tar -czf {sample}.tar.gz weave*"
             ))?;
         }
-        let _restoring = restored.spawn(&["weave-ctl", "restore", &backup, "--confirm", "--force"])?;
+        let restoring = restored.spawn(&["weave-ctl", "restore", &backup, "--confirm", "--force"])?;
 
         let recorded = shape("", &content(&fs::read_to_string(&backup)?)?);
         let missing = &recorded - &shape("", &content(&today.sh("weave-ctl backup -")?)?);
@@ -164,6 +164,7 @@ fn the_recorded_samples_of_this_data_version_are_read_and_still_written() {
             "tar -xzf {sample}.tar.gz -C $WEAVE_DATA_DIR; weave-ctl launch --resume"
         ))?;
         check_sample(upgraded)?;
+        restoring.finish(LIMIT)?.ok()?;
         check_sample(restored)?;
         upgraded.sh(&format!(
             "weave-ctl version --verbose | grep 'protocol {}, data {VERSION}, API 1'",

@@ -49,8 +49,7 @@ struct StageResult {
 /// If a name is unknown, or a stage has failed.
 pub fn run(arguments: &Arguments) -> Result<()> {
     if arguments.list {
-        print_stages();
-        return Ok(());
+        return Ok(io::stdout().write_all(list_stages().as_bytes())?);
     }
 
     let stages = select(&arguments.names)?;
@@ -90,12 +89,14 @@ fn select(names: &[String]) -> Result<Vec<&'static Stage>> {
     Ok(stages.collect())
 }
 
-fn print_stages() {
-    println!("{:<20}{:<9}COMMANDS", "STAGE", "TIER");
+/// Returns the table of all stages.
+fn list_stages() -> String {
+    let mut table = format!("{:<20}{:<9}COMMANDS\n", "STAGE", "TIER");
     for stage in STAGES {
         let tier = stage.tier.to_string();
-        println!("{:<20}{tier:<9}{}", stage.name, stage.commands.join("; "));
+        table += &format!("{:<20}{tier:<9}{}\n", stage.name, stage.commands.join("; "));
     }
+    table
 }
 
 fn print_results(results: &[StageResult]) {
