@@ -73,7 +73,9 @@ pub fn run(results: &mut Results, scope: Scope) {
     }
     if !kubernetes.is_empty() {
         results.stage("Tests with Kubernetes", |results| {
-            setup_kubernetes::run(None)?;
+            // Without a source, a failed download would make the tests run on a much older Kubernetes.
+            let source = results.is_strict.then_some(setup_kubernetes::Source::CondaForge);
+            setup_kubernetes::run(source)?;
             run_tests(results, kubernetes, "kubernetes")
         });
     }

@@ -43,7 +43,7 @@ pub struct Finished {
 #[derive(Default)]
 pub struct Results {
     /// Whether a missing tool fails the run.
-    is_strict: bool,
+    pub(super) is_strict: bool,
     /// Errors of the tools that could not be installed.
     missing_tools: Vec<String>,
     stages: Vec<Finished>,
