@@ -242,6 +242,12 @@ fn stopped_containers_start_whatever_happens_to_the_network() {
         }
 
         ensure!(host.sh("docker network prune --force")?.contains("weave"));
+        // Docker tells the daemon only afterwards, so the repair takes a moment.
+        let pruned = first.trim();
+        wait_for("db to be on the new network", LIMIT, || {
+            let id = host.sh("docker inspect --format '{{.NetworkSettings.Networks.weave.NetworkID}}' db")?;
+            Ok((id.trim() != pruned).then_some(()))
+        })?;
         start()?;
 
         // Another default subnet applies once no container runs, or has a fixed address outside it.
