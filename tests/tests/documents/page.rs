@@ -18,8 +18,6 @@ use weave_tests::lab::repository;
 
 /// Placeholder for any text in a line, or for any lines.
 pub(super) const ANY: &str = "…";
-/// Beginning of the lines that only a slow machine prints.
-const PROGRESS: &str = "Waiting for ";
 const FENCE: &str = "```";
 /// Beginnings of the commands that may follow `<!-- eventually -->`. They change nothing.
 const QUERIES: [&str; 8] = [
@@ -187,7 +185,7 @@ impl Typed {
 
     /// Returns whether a text is what the page shows.
     pub(super) fn shows(&self, printed: &str) -> bool {
-        let lines = printed.lines().filter(|line| !line.starts_with(PROGRESS));
+        let lines = printed.lines().filter(|line| !is_progress(line));
         lines_match(&self.output, &Vec::from_iter(lines.map(single_spaces)))
     }
 }
@@ -202,6 +200,11 @@ impl File {
             is_continued: name != title,
         })
     }
+}
+
+/// Returns whether a line is one of those that a command prints only if it takes more than a second.
+fn is_progress(line: &str) -> bool {
+    line.starts_with("Waiting for ") || line.ends_with(" ...")
 }
 
 /// Removes differences in the width of columns.
