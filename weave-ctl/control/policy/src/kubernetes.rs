@@ -1,6 +1,7 @@
 //! Copy of the Kubernetes objects that network policy depends on (control.md 6.6).
 
 pub mod directory;
+mod ipvs;
 pub mod node_ports;
 mod objects;
 
@@ -284,6 +285,9 @@ impl Cluster {
             });
         }
         world.directory.node_ports = [self.node_ports(), self.host_ports()].concat();
+        if world.has_ipvs() {
+            world.host_backends = self.backends_at(&world.host);
+        }
         let pods = self
             .pods()
             .flat_map(|pod| pod.addresses.iter().map(move |address| (*address, pod)));
@@ -339,6 +343,29 @@ impl Cluster {
         all
     }
 
+    /// Returns the endpoints of Services that have one of these addresses, ready or not.
+    fn backends_at(&self, addresses: &BTreeSet<IpAddr>) -> BTreeSet<(IpAddr, Port)> {
+        let mut found = BTreeSet::new();
+        for ((namespace, name), slices) in self.slices() {
+            let Some(Object::Service(service)) = self.get(Kind::Service, namespace, name) else {
+                continue;
+            };
+
+            for (port_name, port, _) in &service.ports {
+                let ready = backends(&slices, port_name, |slice| &slice.ready);
+                let unready = backends(&slices, port_name, |slice| &slice.unready);
+                for backend in ready.into_iter().chain(unready) {
+                    if addresses.contains(&backend.ip()) {
+                        let number = backend.port();
+                        found.insert((backend.ip(), Port { number, ..*port }));
+                    }
+                }
+            }
+        }
+
+        found
+    }
+
     fn host_ports(&self) -> Vec<NodePort> {
         let mut all = Vec::new();
         for pod in self.pods().filter(|pod| !pod.host_ports.is_empty()) {
@@ -373,8 +400,7 @@ impl Cluster {
         // With IPVS the host has the addresses of all Services. Otherwise it serves such an address itself, as NodeLocal
         // DNSCache does.
         let is_local = |address: &IpAddr| world.host.contains(address);
-        let api = self.get(Kind::Service, "default", "kubernetes");
-        let is_ipvs = matches!(api, Some(Object::Service(api)) if api.addresses.iter().any(is_local));
+        let is_ipvs = world.has_ipvs();
         for ((_, namespace, name), object) in self.all(Kind::Service) {
             let Object::Service(service) = object else {
                 continue;

@@ -12,7 +12,7 @@ use crate::Direction;
 use crate::document::{Action, Document, DocumentId, Ports, Rule, Tier};
 use crate::selector::Match;
 use crate::workload::{Port, Workload};
-use crate::world::{Remote, World};
+use crate::world::{Exemption, Remote, World};
 
 /// All ports of all protocols, as values of [`Port::index`].
 pub(crate) const ALL_PORTS: Range<u32> = 0..1 << 24;
@@ -291,7 +291,7 @@ impl<'a> RuleSet<'a> {
     }
 
     /// Decides by the positions of the rules that may match a connection with `remote`, in ascending order. `port` is a
-    /// [`Port::index`]. Only rules of [`Tier::Admin`] apply to an exempt port. Where labels from images leave a doubt, the
+    /// [`Port::index`]. At most the rules of [`Tier::Admin`] apply to an exempt port. Where labels from images leave a doubt, the
     /// strictest result counts.
     pub(crate) fn first_match(
         &self,
@@ -301,6 +301,7 @@ impl<'a> RuleSet<'a> {
     ) -> Decision {
         let is_exempt = self.direction == Direction::Egress
             && remote.exempt_ports().iter().any(|ports| ports.contains(&port));
+        let is_judged_later = remote.exemption.is_some_and(Exemption::is_translated);
         let decide_in = |reading: &[Match], audited: Audited| {
             // Tier whose remaining rules are certainly skipped, and tier whose remaining rules may be.
             let mut passed = None;
@@ -314,7 +315,9 @@ impl<'a> RuleSet<'a> {
                 let selects = reading.get(position).copied().unwrap_or(Match::Yes);
                 let subject = document.policy.as_ref().map(|policy| &policy.subject);
                 match rule.action {
-                    _ if is_exempt && rule.tier != Tier::Admin => decision = decision.max(Decision::Host),
+                    _ if is_exempt && (is_judged_later || rule.tier != Tier::Admin) => {
+                        decision = decision.max(Decision::Host)
+                    }
                     _ if document.is_audit && audited == Audited::Ignored || passed == Some(rule.tier) => {}
                     _ if selects == Match::No || accepted.contains(&subject) => {}
                     Action::Deny => return Decision::Denied(position),

@@ -16,7 +16,7 @@ use crate::compile::Compiler;
 use crate::document::Document;
 use crate::kubernetes::{Change, Cluster, Kind, Update};
 use crate::records::{Endpoint, Entry, Records};
-use crate::world::{LocalPort, World};
+use crate::world::{Exemption, LocalPort, World};
 use crate::yaml;
 
 const HEAD: &str =
@@ -552,4 +552,43 @@ fn the_size_of_the_rules_does_not_depend_on_the_number_of_pods() {
         BTreeSet::from_iter(many.ports.values().map(|port| port.rule_sets)).len(),
         1
     );
+}
+
+#[test]
+fn with_ipvs_a_pod_reaches_only_the_allowed_endpoints_on_its_node() {
+    let rule = json!({"to": [{"ipBlock": {"cidr": "192.168.0.1/32"}}], "ports": [{"port": 6443}]});
+    let spec = json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": [rule]});
+    let mut objects = vec![
+        (Kind::Pod, pod("client", "client", "10.0.0.1")),
+        (
+            Kind::NetworkPolicy,
+            json!({"metadata": {"namespace": "y", "name": "api"}, "spec": spec}),
+        ),
+    ];
+    for (name, port) in [("api", 6443), ("agent", 9100)] {
+        let metadata =
+            json!({"namespace": "y", "name": name, "labels": {"kubernetes.io/service-name": name}});
+        let endpoints = json!([{"addresses": ["192.168.0.1"]}]);
+        objects.extend([
+            (
+                Kind::Service,
+                json!({"metadata": metadata, "spec": {"ports": [{"port": 443}]}}),
+            ),
+            (
+                Kind::EndpointSlice,
+                json!({"metadata": metadata, "ports": [{"port": port}], "endpoints": endpoints}),
+            ),
+        ]);
+    }
+    let cluster = cluster_with(&objects);
+
+    let mut world = on_node(&cluster);
+    let chains = crate::kubernetes::node_ports::chains(&world, "weave").unwrap();
+    assert!(!chains.contains("ipvs"), "{chains}");
+
+    world.exempt.insert([192, 168, 0, 1].into(), Exemption::NodePorts);
+    cluster.fill(&mut world);
+    let chains = crate::kubernetes::node_ports::chains(&world.finish(), "weave").unwrap();
+    assert!(chains.contains("{ 192.168.0.1 . 6 . 6443 } return"), "{chains}");
+    assert!(chains.contains("ip saddr 10.0.0.1 counter drop"), "{chains}");
 }

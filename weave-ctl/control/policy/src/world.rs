@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use std::ops::Range;
 
-use weave_common::policy::{AddressIdentity, TCP, UDP, protocol_port};
+use weave_common::policy::{AddressIdentity, SCTP, TCP, UDP, protocol_port};
 use weave_mesh::reconcile::mix;
 use weave_types::address::IpNetwork;
 use weave_types::ipv6_range::Ipv6Range;
@@ -17,6 +17,7 @@ use crate::Direction;
 use crate::block::Block;
 use crate::document::{Document, NAME_LABEL};
 use crate::kubernetes::directory::Directory;
+use crate::kubernetes::node_ports::NODE_PORT_RANGE;
 use crate::published::PublishedPort;
 use crate::quarantine::Quarantine;
 use crate::rules::{ALL_PORTS, Decision, PlacedRule, RuleSet};
@@ -65,6 +66,8 @@ pub struct World {
     pub(crate) nodes: BTreeMap<IpAddr, Labels>,
     /// Internal addresses of each node, by the addresses of its bridge.
     pub(crate) bridges: BTreeMap<IpAddr, Vec<IpAddr>>,
+    /// Endpoints of Services that are on this host itself, such as an API server. Empty unless kube-proxy uses IPVS.
+    pub(crate) host_backends: BTreeSet<(IpAddr, Port)>,
     /// Services with backends, by address and port. Only commands have them.
     pub services: BTreeMap<(IpAddr, Port), Frontend>,
     /// Nodes and their ports; for commands also the Services.
@@ -75,7 +78,7 @@ pub struct World {
     namespaces: BTreeMap<String, Labels>,
 }
 
-/// Destination on a container's own host that only the tier `Admin` can deny (control.md 6.7).
+/// Destination on a container's own host that needs no egress rule (control.md 6.7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Exemption {
     /// WeaveDNS answers at port 53.
@@ -84,6 +87,8 @@ pub enum Exemption {
     RedirectedDns,
     /// IPVS translates the address of a Service, and the result is judged.
     VirtualServer,
+    /// IPVS translates the NodePorts at this address, and the result is judged.
+    NodePorts,
 }
 
 impl Exemption {
@@ -93,11 +98,25 @@ impl Exemption {
             protocol_port(TCP, 53)..protocol_port(TCP, 54),
             protocol_port(UDP, 53)..protocol_port(UDP, 54),
         ];
+        const NODE_PORTS: [Range<u32>; 3] = [node_ports(TCP), node_ports(UDP), node_ports(SCTP)];
+
         match self {
             Self::Dns | Self::RedirectedDns => &DNS,
             Self::VirtualServer => &[ALL_PORTS],
+            Self::NodePorts => &NODE_PORTS,
         }
     }
+
+    /// Returns whether the rules judge the connection later, by its real destination. No tier applies before that. Any
+    /// other exemption can be denied by the tier `Admin`.
+    pub(crate) fn is_translated(self) -> bool {
+        matches!(self, Self::VirtualServer | Self::NodePorts)
+    }
+}
+
+/// Returns the NodePorts of a protocol, as a range of [`Port::index`].
+const fn node_ports(protocol: u8) -> Range<u32> {
+    protocol_port(protocol, *NODE_PORT_RANGE.start())..protocol_port(protocol, *NODE_PORT_RANGE.end()) + 1
 }
 
 /// Address and port of a Kubernetes Service.
@@ -511,6 +530,11 @@ impl World {
                 .collect(),
             None => vec![address],
         }
+    }
+
+    /// Returns whether this is a Kubernetes node whose kube-proxy uses IPVS.
+    pub(crate) fn has_ipvs(&self) -> bool {
+        self.exempt.values().any(|exemption| exemption.is_translated())
     }
 
     /// Returns whether containers of this host reach an address and port without an egress rule.

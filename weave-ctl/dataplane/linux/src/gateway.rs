@@ -308,6 +308,33 @@ impl Table<'_> {
         rules
     }
 
+    /// Returns rules that apply `verdict` to the connections that IPVS has passed on to a pod, in both directions.
+    ///
+    /// IPVS doesn't set the status `dnat`. But kube-proxy has it update connection tracking, which then shows a server in
+    /// the pod network although the client has asked for another address: one outside that network, or that of the bridge.
+    fn for_virtual_servers(&self, verdict: &str) -> String {
+        if !self.bridges.is_kubernetes {
+            return String::new();
+        }
+
+        let ip = self.family;
+        let subnets: Vec<String> = self
+            .subnets
+            .iter()
+            .map(|subnet| subnet.network.to_string())
+            .collect();
+        let subnets = subnets.join(", ");
+        let bridge: Vec<String> = self.exposed.iter().map(|own| own.cidr.ip().to_string()).collect();
+        let bridge = bridge.join(", ");
+
+        let server_is_pod =
+            format!("ct reply {ip} saddr {{ {subnets} }} ct reply {ip} saddr != {{ {bridge} }}");
+        format!(
+            "ct original {ip} daddr != {{ {subnets} }} {server_is_pod} {verdict}\n\
+             ct original {ip} daddr {{ {bridge} }} {server_is_pod} {verdict}\n"
+        )
+    }
+
     fn filters(&self) -> String {
         let weave = &self.bridges.weave;
         let service = Text(SERVICE);
@@ -371,7 +398,8 @@ impl Table<'_> {
             (
                 "routed_back",
                 format!(
-                    "{discovery}\nct status dnat accept\n{}ct direction reply accept\ngoto to_subnets",
+                    "{discovery}\nct status dnat accept\n{}{}ct direction reply accept\ngoto to_subnets",
+                    self.for_virtual_servers("accept"),
                     all("saddr", "goto to_subnets")
                 ),
             ),
@@ -428,6 +456,8 @@ impl Table<'_> {
         let [answer, checked, deferred, tracked] = [ANSWER, CHECKED, DEFERRED, TRACKED].map(Text);
         let [first, last] = [0, mark::MAX_SENDER].map(mark::sent_by).map(Text);
         let weave = &self.bridges.weave;
+        let of_ipvs =
+            self.for_virtual_servers(&format!("ct direction reply meta priority set {answer} return"));
         // What passed as a reply may be translated like a request. And without br_netfilter, a packet is translated only
         // after it has been judged.
         format!(
@@ -436,7 +466,7 @@ impl Table<'_> {
              chain redirected {{\nmeta priority {first}-{last} counter drop\ntcp flags rst return\n\
              meta priority {checked} meta priority set {deferred}\n}}\n\
              chain priority_marks {{\ntype filter hook forward priority 300; policy accept;\n\
-             oifname != \"{weave}\" return\nmeta priority {deferred} return\n\
+             oifname != \"{weave}\" return\nmeta priority {deferred} return\n{of_ipvs}\
              ct status & (snat | dnat | assured) == assured meta priority set {tracked} return\n\
              meta l4proto udp ct status & (snat | dnat | confirmed) == confirmed meta priority set {tracked} return\n\
              ct direction reply ct status dnat meta priority set {answer} return\n\

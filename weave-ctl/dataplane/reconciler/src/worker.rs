@@ -488,6 +488,9 @@ impl Worker {
                 .map(|ip| (*ip, Exemption::VirtualServer)),
         );
         for address in &self.addresses {
+            if !self.virtual_servers.is_empty() {
+                exemptions.entry(*address).or_insert(Exemption::NodePorts);
+            }
             if let (IpAddr::V4(ip), Some(dns)) = (address, &self.dns)
                 && dns.serves_containers_at(*ip)
             {

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use super::directory::NodePort;
+use super::ipvs;
 use crate::Direction;
 use crate::document::{Action, Rule, Tier, join};
 use crate::netfilter::family;
@@ -19,7 +20,7 @@ use crate::workload::{Port, has_ports};
 use crate::world::World;
 
 /// Default range of NodePorts. Another node may serve any of them before this one has heard of the Service.
-const RANGE: RangeInclusive<u16> = 30000..=32767;
+pub(crate) const NODE_PORT_RANGE: RangeInclusive<u16> = 30000..=32767;
 
 /// Reason why a pod must not use a port of another node.
 pub(crate) enum Obstacle {
@@ -146,7 +147,7 @@ impl<'a> Denials<'a> {
                 join(elements, ", ")
             );
         }
-        let (first, last) = RANGE.into_inner();
+        let (first, last) = NODE_PORT_RANGE.into_inner();
         format!("{text}meta l4proto {{ tcp, udp, sctp }} th dport {first}-{last} goto denied\n")
     }
 }
@@ -157,7 +158,7 @@ fn is_deny(rule: &Rule) -> bool {
 }
 
 fn is_in_range(port: Port) -> bool {
-    has_ports(port.protocol) && RANGE.contains(&port.number)
+    has_ports(port.protocol) && NODE_PORT_RANGE.contains(&port.number)
 }
 
 /// Returns the chains of an `inet` table; `None` if no policy exists.
@@ -165,16 +166,17 @@ fn is_in_range(port: Port) -> bool {
 pub fn chains(world: &World, bridge: &str) -> Option<String> {
     world.policies().next()?;
     let pods = Vec::from_iter(world.ports.values().flat_map(|port| &port.addresses).copied());
-    Some(own_node(&pods, bridge) + &other_nodes(world, &pods))
+    Some(own_node(&pods, bridge) + &other_nodes(world, &pods) + &ipvs::chains(world, bridge))
 }
 
 /// Returns the chain that keeps the source of the connections that this node translates for its pods. Their replies
 /// cross this node's bridge anyway, unless a pod connects to itself.
 fn own_node(pods: &[IpAddr], bridge: &str) -> String {
-    // The first chain that translates wins; those of kube-proxy and portmap have the priority 100.
+    // The first chain that translates wins; those of kube-proxy and portmap have the priority 100. IPVS doesn't set the
+    // status `dnat`, so its connections are recognised by the mark with which kube-proxy asks for masquerading.
     let mut text = format!(
         "chain keep_source {{\ntype nat hook postrouting priority 90; policy accept;\n\
-         oifname != \"{bridge}\" return\nct status & dnat == 0 return\n"
+         oifname != \"{bridge}\" return\nct status & dnat == 0 meta mark 0 return\n"
     );
     for pod in pods {
         let ip = family((*pod).into());
@@ -214,11 +216,24 @@ fn other_nodes(world: &World, pods: &[IpAddr]) -> String {
     if jumps.is_empty() {
         return text;
     }
-    // Replies to masqueraded clients go to any port of a node, so only requests are judged.
     format!(
         "chain denied {{\nct state established meta l4proto tcp reject with tcp reset\ncounter drop\n}}\n\
-         {text}chain requests {{\n{jumps}}}\n\
-         chain forward {{\ntype filter hook forward priority 10; policy accept;\n\
-         ct direction original goto requests\ntcp flags & (syn | ack) == syn goto requests\n}}\n"
+         {text}chain requests {{\n{jumps}}}\n{forward}{output}",
+        forward = request_hook("forward"),
+        // IPVS sends the packets that it has translated as if they were the host's own.
+        output = request_hook("output"),
+    )
+}
+
+/// Returns a chain that passes requests to the chain `requests`. Replies to masqueraded clients go to any port of a node, so
+/// they are not judged.
+fn request_hook(hook: &str) -> String {
+    format!(
+        "chain {hook} {{
+            type filter hook {hook} priority 10; policy accept;
+            ct direction original goto requests
+            tcp flags & (syn | ack) == syn goto requests
+        }}
+        "
     )
 }

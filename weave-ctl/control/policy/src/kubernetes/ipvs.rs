@@ -1,0 +1,135 @@
+//! Rules in nftables for a node whose kube-proxy uses IPVS (control.md 6.6).
+//!
+//! IPVS translates a packet only after the host has accepted it for one of its own addresses. The BPF programs therefore
+//! let pods send to the addresses of Services and to the NodePorts ([`Exemption::is_translated`]), and judge each packet
+//! when it leaves the host again. The chains here cover what those programs cannot see: packets that never leave, and
+//! packets that arrive from outside with the address of a pod.
+
+use std::net::IpAddr;
+
+use super::node_ports::NODE_PORT_RANGE;
+use crate::Direction;
+use crate::document::join;
+use crate::netfilter::family;
+use crate::rules::{Decision, RuleSet};
+use crate::workload::Workload;
+use crate::world::{Exemption, World};
+
+/// Priority of a chain that sees packets before IPVS, whose hooks for incoming packets have 98 and 99.
+const BEFORE_IPVS: i32 = 10;
+/// Priority of a chain that sees the packets that IPVS has left to this host, with their new destination.
+const AFTER_IPVS: i32 = 200;
+
+/// Returns the chains for an `inet` table; none unless kube-proxy uses IPVS.
+pub(super) fn chains(world: &World, bridge: &str) -> String {
+    if !world.has_ipvs() {
+        return String::new();
+    }
+
+    let forged_sources = forged_sources(world);
+    let host_backends = host_backends(world);
+    let select_forged = select_exempt(world, "ipvs_source");
+    let select_delivered = select_exempt(world, "ipvs_delivered");
+
+    format!(
+        "chain ipvs_source {{
+            {forged_sources}
+        }}
+        chain before_ipvs {{
+            type filter hook input priority {BEFORE_IPVS}; policy accept;
+            iifname {{ \"{bridge}\", \"lo\" }} return
+            {select_forged}
+        }}
+        chain ipvs_delivered {{
+            {host_backends}
+        }}
+        chain after_ipvs {{
+            type filter hook input priority {AFTER_IPVS}; policy accept;
+            iifname != \"{bridge}\" return
+            {select_delivered}
+        }}
+        "
+    )
+}
+
+/// Returns rules that go to `chain` for requests whose client has asked for the address of a Service, or for a NodePort.
+///
+/// A cluster can have thousands of Services, so the rules list the host's other addresses instead. Untracked packets are
+/// those of neighbour discovery.
+fn select_exempt(world: &World, chain: &str) -> String {
+    let (first, last) = NODE_PORT_RANGE.into_inner();
+    let mut rules = format!(
+        "ct direction reply return
+        ct state untracked return
+        fib daddr type != local return
+        meta l4proto {{ tcp, udp, sctp }} ct original proto-dst {first}-{last} goto {chain}
+        "
+    );
+
+    for address in &world.host {
+        if world.exempt.get(address) != Some(&Exemption::VirtualServer) {
+            let ip = family((*address).into());
+            rules += &format!("ct original {ip} daddr {address} return\n");
+        }
+    }
+
+    rules + &format!("goto {chain}")
+}
+
+/// Returns rules that drop packets with the source address of a pod, which network policy would take for that pod's.
+fn forged_sources(world: &World) -> String {
+    let mut rules = String::new();
+    for subnet in &world.subnets {
+        let ip = family(subnet.ip().into());
+        rules += &format!("{ip} saddr {subnet} counter drop\n");
+    }
+
+    rules
+}
+
+/// Returns rules that let each pod with egress rules reach only those endpoints on this host that its rules allow.
+fn host_backends(world: &World) -> String {
+    let mut rules = String::new();
+    for (ifindex, port) in &world.ports {
+        let Some(workload) = port
+            .workload
+            .as_deref()
+            .filter(|_| world.restricts_egress(*ifindex))
+        else {
+            continue;
+        };
+
+        for &pod in &port.addresses {
+            let ip = family(pod.into());
+            let allowed = allowed_backends(world, workload, pod);
+            if !allowed.is_empty() {
+                let allowed = join(allowed, ", ");
+                rules += &format!(
+                    "{ip} saddr {pod} {ip} daddr . meta l4proto . th dport {{ {allowed} }} return\n"
+                );
+            }
+            rules += &format!("{ip} saddr {pod} counter drop\n");
+        }
+    }
+
+    rules
+}
+
+/// Returns the endpoints on this host that a pod may connect to, as elements of an nftables set.
+fn allowed_backends(world: &World, workload: &Workload, pod: IpAddr) -> Vec<String> {
+    let rules = RuleSet::for_forwarding(world, workload, Direction::Egress);
+
+    let mut allowed = Vec::new();
+    for &(address, port) in &world.host_backends {
+        // An endpoint may itself have an address or a port that is exempt before the translation.
+        let mut server = world.remote(address);
+        server.exemption = None;
+
+        let is_denied = matches!(rules.decide_for(&server, port), Decision::Denied(_));
+        if address.is_ipv4() == pod.is_ipv4() && !is_denied {
+            allowed.push(format!("{address} . {} . {}", port.protocol, port.number));
+        }
+    }
+
+    allowed
+}
