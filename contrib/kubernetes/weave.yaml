@@ -1,5 +1,5 @@
 ---
-# weave for Kubernetes: see docs/reference/kubernetes.md. All names are those of Weave Net 2.8, which these objects replace.
+# weave for Kubernetes: see docs/reference/kubernetes.md. To replace Weave Net, run `kubectl weave migrate` instead.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -26,10 +26,11 @@ metadata:
   labels: {name: weave-net}
   annotations: {helm.sh/resource-policy: keep}
 ---
+# The roles have other names than Weave Net's, so that neither manifest takes rights from the other's running pods.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: weave-net
+  name: weave
   labels: {name: weave-net}
 rules:
   # Peers, and the condition NetworkUnavailable. The admission policy below limits `patch`.
@@ -42,13 +43,15 @@ rules:
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
   - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
+  # Only for weave-npc, which uses the same account during a migration and after a rollback.
+  - {apiGroups: [""], resources: [namespaces], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: weave-net
+  name: weave
   labels: {name: weave-net}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weave-net}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weave}
 subjects:
   - kind: ServiceAccount
     name: weave-net
@@ -57,7 +60,7 @@ subjects:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: weave-net
+  name: weave
   namespace: kube-system
   labels: {name: weave-net}
 rules:
@@ -68,10 +71,10 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: weave-net
+  name: weave
   namespace: kube-system
   labels: {name: weave-net}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: weave-net}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: weave}
 subjects:
   - kind: ServiceAccount
     name: weave-net
@@ -85,30 +88,25 @@ metadata:
   labels: {name: weave-net}
 spec:
   selector:
-    matchLabels: {name: weave-net}
-  updateStrategy: {type: RollingUpdate}
+    matchLabels:
+      name: weave-net
+  updateStrategy:
+    type: RollingUpdate
   minReadySeconds: 5
   template:
     metadata:
-      labels: {name: weave-net}
+      labels:
+        name: weave-net
     spec:
       serviceAccountName: weave-net
       priorityClassName: system-node-critical
       nodeSelector:
         kubernetes.io/os: linux
-      tolerations: [{operator: Exists}]
+      tolerations:
+        - operator: Exists
       hostNetwork: true
       # The daemon finds the network namespaces of pods through the processes of the node.
       hostPID: true
-      initContainers:
-        - name: weave-init
-          image: localhost/weave:3.0.0-beta.1
-          imagePullPolicy: IfNotPresent
-          command: [weave-ctl, cni, install, --bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
-          securityContext: {privileged: true}
-          volumeMounts:
-            - {name: cni-plugins, mountPath: /host/opt/cni/bin}
-            - {name: cni-networks, mountPath: /host/etc/cni/net.d}
       containers:
         - name: weave
           image: localhost/weave:3.0.0-beta.1
@@ -138,8 +136,8 @@ spec:
             - {name: run, mountPath: /run/weave}
             - {name: netns, mountPath: /run/netns, mountPropagation: HostToContainer}
             - {name: bpf, mountPath: /sys/fs/bpf}
-            - {name: cni-plugins, mountPath: /host/opt/cni/bin, readOnly: true}
-            - {name: cni-networks, mountPath: /host/etc/cni/net.d, readOnly: true}
+            - {name: cni-plugins, mountPath: /host/opt/cni/bin}
+            - {name: cni-networks, mountPath: /host/etc/cni/net.d}
             - {name: machine-id, mountPath: /etc/machine-id, readOnly: true}
             - {name: xtables-lock, mountPath: /run/xtables.lock}
       volumes:

@@ -3,6 +3,7 @@
 
 mod account;
 mod guide;
+mod ipvs;
 mod migration;
 mod node_ports;
 mod nodes;
@@ -11,6 +12,7 @@ mod rollouts;
 mod tenants;
 mod tools;
 mod traffic;
+mod weave_net;
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -18,7 +20,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_api_types::Ipam;
-use weave_tests::kubernetes::{Cluster, PORT, Pod, Reply, contrib, eventually, programs, request_tcp};
+use weave_tests::kubernetes::{
+    Cluster, PORT, Pod, ProxyMode, Reply, contrib, eventually, programs, request_tcp,
+};
 use weave_tests::lab::{Host, Plan, Underlay, netns};
 
 /// Time limit for one of several attempts to get an answer.
@@ -26,8 +30,15 @@ const ATTEMPT: Duration = Duration::from_secs(2);
 
 /// Runs a test on a new cluster without a pod network.
 fn with_cluster(name: &str, nodes: u8, body: impl FnOnce(&Cluster) -> Result<()>) {
+    with_proxy_mode(name, nodes, ProxyMode::Iptables, body);
+}
+
+/// As [`with_cluster`], with kube-proxy in this mode.
+fn with_proxy_mode(name: &str, nodes: u8, mode: ProxyMode, body: impl FnOnce(&Cluster) -> Result<()>) {
     Plan::mesh(nodes).underlay(Underlay::Ipv4).test(name, |lab| {
-        let cluster = step("start the cluster", || Cluster::start(lab, &programs()?))?;
+        let cluster = step("start the cluster", || {
+            Cluster::start_with(lab, &programs()?, mode)
+        })?;
         body(&cluster).inspect_err(|_| eprintln!("{}", cluster.diagnose()))
     });
 }
@@ -95,7 +106,16 @@ fn the_chart_renders_to_the_manifest() {
             "--set=reader=true",
             "--show-only=templates/reader.yaml",
         ];
-        for (name, args) in [("weave.yaml", &["template"][..]), ("reader.yaml", &reader)] {
+        let rollback = [
+            "template",
+            "--set=rollback=true",
+            "--show-only=templates/rollback.yaml",
+        ];
+        for (name, args) in [
+            ("weave.yaml", &["template"][..]),
+            ("reader.yaml", &reader),
+            ("rollback.yaml", &rollback),
+        ] {
             let rendered = run(args)?;
             let lines = rendered
                 .lines()
@@ -111,8 +131,17 @@ fn the_chart_renders_to_the_manifest() {
         let changed = run(&[
             "template",
             "--set=env.WEAVE_HTTP_ADDR=127.0.0.1:7000,env.CONN_LIMIT=9,passwordSecret=s",
+            "--set=updateStrategy.type=OnDelete,tolerations[0].key=edge,affinity.nodeAffinity.x=y",
         ])?;
-        for part in ["port: 7000", "value: \"9\"", "{name: \"s\", key: password}"] {
+        let parts = [
+            "port: 7000",
+            "value: \"9\"",
+            "{name: \"s\", key: password}",
+            "type: OnDelete",
+            "- key: edge",
+            "nodeAffinity",
+        ];
+        for part in parts {
             ensure!(changed.contains(part), "no {part} in\n{changed}");
         }
         Ok(())

@@ -12,12 +12,14 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Stdio};
 
+use clap::Parser as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use weave_api::http::READER_SOCKET;
 use weave_api_types::v1;
+use weave_launcher::kube::migrate::MigrateArgs;
 
 use crate::{Command, Env, Failure, Outcome, dispatch, note, output, parse};
 
@@ -25,7 +27,7 @@ use crate::{Command, Env, Failure, Outcome, dispatch, note, output, parse};
 const PORT: u16 = 6784;
 /// Maximum number of connections that are relayed at once.
 const MAX_CONNECTIONS: usize = 64;
-/// Commands of the plugin.
+/// Commands of the plugin that read the cluster.
 const COMMANDS: [&str; 7] = ["ls", "flows", "ping", "doctor", "map", "top", "policy"];
 const USAGE: &str = "\
 Usage: kubectl weave [--context=NAME] [--kubeconfig=FILE] COMMAND
@@ -37,6 +39,7 @@ Usage: kubectl weave [--context=NAME] [--kubeconfig=FILE] COMMAND
   map      show the cluster in the browser
   top      show the traffic live
   policy   list, show, check or suggest network policies
+  migrate  replace Weave Net
 
 'kubectl weave COMMAND --help' says more.";
 
@@ -49,7 +52,12 @@ pub(crate) fn is_plugin() -> bool {
 /// Runs a command against the cluster that kubectl is set up for.
 pub(crate) fn run(args: &[String]) -> Outcome {
     output::mark_own_command();
-    let (options, command) = split(args)?;
+    let (options, words) = split(args);
+    if words.first().is_some_and(|name| name == "migrate") {
+        return migrate(&words, options);
+    }
+
+    let command = parse_query(&words)?;
     let forward = Forward::start(&options)?;
     // Variables are meant for a daemon on the workstation itself.
     let env = Env::from_lookup(|name| (name == "WEAVE_HTTP_ADDR").then(|| forward.address.to_string()));
@@ -57,6 +65,12 @@ pub(crate) fn run(args: &[String]) -> Outcome {
         failure.text = advice(&failure.text);
         failure
     })
+}
+
+/// Runs `kubectl weave migrate`. It works through kubectl alone, because the cluster doesn't run weave yet.
+fn migrate(words: &[String], kubectl_options: Vec<String>) -> Outcome {
+    let args = MigrateArgs::try_parse_from(words).unwrap_or_else(|error| error.exit());
+    weave_launcher::kube::migrate::run(&args, kubectl_options)
 }
 
 /// Returns advice with the commands in it as the user can type them: through kubectl, if this program is its plugin.
@@ -76,8 +90,8 @@ fn through_kubectl(text: &str) -> String {
     text
 }
 
-/// Returns the options for kubectl, and the command.
-fn split(args: &[String]) -> Result<(Vec<String>, Command), Failure> {
+/// Returns the options for kubectl, and the words of the command.
+fn split(args: &[String]) -> (Vec<String>, Vec<String>) {
     const OPTIONS: [&str; 2] = ["--context", "--kubeconfig"];
     let mut options = Vec::new();
     let mut words = Vec::new();
@@ -91,6 +105,12 @@ fn split(args: &[String]) -> Result<(Vec<String>, Command), Failure> {
             _ => words.push(arg),
         }
     }
+
+    (options, words)
+}
+
+/// Parses a command that reads the cluster through the relay.
+fn parse_query(words: &[String]) -> Result<Command, Failure> {
     match words.first().map(String::as_str) {
         Some(name) if COMMANDS.contains(&name) => {}
         Some("help" | "--help" | "-h") => return Err(Failure::new(0, USAGE)),
@@ -102,7 +122,7 @@ fn split(args: &[String]) -> Result<(Vec<String>, Command), Failure> {
             Some("-n" | "--namespace" | "-A" | "--all-namespaces")
         )
     };
-    let mut command = match parse(&words) {
+    let mut command = match parse(words) {
         Err(_) if words.iter().any(names_namespace) => bail!(
             "'kubectl weave' covers all namespaces. To choose one, make it part of the name, as in 'kubectl weave ls shop' or \
              'kubectl weave ping shop/client web:80'."
@@ -121,7 +141,7 @@ fn split(args: &[String]) -> Result<(Vec<String>, Command), Failure> {
         }
         _ => {}
     }
-    Ok((options, command))
+    Ok(command)
 }
 
 /// `kubectl port-forward` to the relay. It ends with this process.
@@ -236,7 +256,10 @@ mod tests {
 
     #[test]
     fn only_commands_that_read_the_cluster_run() {
-        let split = |line: &str| split(&Vec::from_iter(line.split(' ').map(str::to_owned)));
+        let split = |line: &str| {
+            let (options, words) = split(&Vec::from_iter(line.split(' ').map(str::to_owned)));
+            parse_query(&words).map(|command| (options, command))
+        };
         let (options, command) = split("--context lab doctor --kubeconfig=a").unwrap();
         assert_eq!(options, ["--context=lab", "--kubeconfig=a"]);
         assert!(matches!(command, Command::Doctor(args) if args.all));

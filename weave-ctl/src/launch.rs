@@ -77,6 +77,9 @@ pub(crate) struct KubeArgs {
     /// Run no daemon, but relay the requests of 'kubectl weave' to this node's
     #[arg(long, conflicts_with = "options")]
     reader: bool,
+    /// Run no daemon, but give this node back to Weave Net when a pod of Weave Net appears here
+    #[arg(long, conflicts_with_all = ["options", "reader"])]
+    rollback: bool,
     /// Additional options for 'weave launch'
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     options: Vec<String>,
@@ -121,6 +124,10 @@ pub(crate) fn kube(args: KubeArgs, env: &Env) -> Outcome {
     if args.reader {
         return crate::block_on(crate::kubectl::relay(env));
     }
+    if args.rollback {
+        return crate::block_on(weave_launcher::kube::rollback::run(env));
+    }
+
     let (words, env) = weave_launcher::kube::prepare_launch(args.options, env)?;
     crate::run(&words, env)
 }

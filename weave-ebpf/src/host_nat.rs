@@ -13,7 +13,7 @@ use aya_ebpf::helpers::generated::bpf_jiffies64;
 use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
-use weave_common::policy::{ICMP, ICMPV6, TCP, UDP, mark};
+use weave_common::policy::{ICMPV6, TCP, UDP, mark};
 
 use crate::packet::{ETH_LEN, ETH_P_IP, ETH_P_IPV6, IPV4_NO_OPTIONS};
 
@@ -96,8 +96,8 @@ fn skips_bridge(ctx: &TcContext, at: usize, permit: bool) -> Option<bool> {
     };
     let ports: u32 = ctx.load(at).ok()?;
     let is_border = match protocol {
-        // Echo messages are not translated, but errors may quote a translated packet. The first byte is the type.
-        ICMP => return Some(ports as u8 & !8 == 0),
+        // Only errors, which may quote a translated packet, need the bridge. The first byte is the type. All of ICMP for
+        // IPv4 takes the bridge, because Weave Net's policies judge it there until weave enforces its own.
         ICMPV6 => return Some(ports as u8 >= 128),
         TCP => ctx.load::<u8>(at + TCP_FLAGS).ok()? & FIN_SYN_RST != 0,
         UDP => false,

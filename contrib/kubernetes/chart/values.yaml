@@ -20,6 +20,17 @@ cniConfDir: /etc/cni/net.d
 # Nodes that run weave.
 nodeSelector:
   kubernetes.io/os: linux
+affinity: {}
+tolerations:
+  - operator: Exists
+
+# How an update reaches the nodes. With the type OnDelete, a node gets it when you delete its pod. Don't set maxSurge: two
+# daemons cannot share a node.
+updateStrategy:
+  type: RollingUpdate
+
+# Whether to run the pods that give a node back to Weave Net, as `kubectl weave migrate` does.
+rollback: false
 
 # Annotations of the DaemonSet, and of its pods.
 annotations: {}

@@ -29,6 +29,23 @@ const ADMISSION_POLICY: &str = "ValidatingAdmissionPolicy";
 /// Shell function that runs a program in the background and restarts it, like a service manager.
 const SUPERVISOR_FUNCTION: &str = "keep() { while :; do \"$@\" >>\"$1.log\" 2>&1 || :; sleep 1; done & }\n";
 
+/// Way in which kube-proxy implements Services.
+#[derive(Clone, Copy, Debug)]
+pub enum ProxyMode {
+    Iptables,
+    Ipvs,
+}
+
+impl ProxyMode {
+    /// Returns the value of kube-proxy's option `--proxy-mode`.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Iptables => "iptables",
+            Self::Ipvs => "ipvs",
+        }
+    }
+}
+
 /// Handle of the cluster on a lab. All its state is in files.
 pub struct Cluster<'a> {
     lab: &'a Lab,
@@ -42,8 +59,17 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// If a program is missing, or the cluster does not start.
     pub fn start(lab: &'a Lab, programs: &Path) -> Result<Self> {
+        Self::start_with(lab, programs, ProxyMode::Iptables)
+    }
+
+    /// As [`Cluster::start`], with kube-proxy in this mode.
+    ///
+    /// # Errors
+    /// As [`Cluster::start`].
+    pub fn start_with(lab: &'a Lab, programs: &Path, mode: ProxyMode) -> Result<Self> {
         let (cluster, first) = (Self::from_lab(lab)?, lab.host(1)?);
         files::write(lab, &cluster.directory, programs)?;
+        fs::write(cluster.directory.join("proxy-mode"), mode.name())?;
         netns::ip(&[
             "-n",
             &lab.underlay(),
@@ -191,12 +217,30 @@ impl<'a> Cluster<'a> {
     /// # Errors
     /// If the API server refuses one.
     pub fn apply(&self, objects: &[Value]) -> Result<()> {
+        self.send("apply", objects)
+    }
+
+    /// Creates objects without the annotation by which `kubectl apply` would later remove their fields.
+    ///
+    /// # Errors
+    /// If the API server refuses one.
+    pub fn create(&self, objects: &[Value]) -> Result<()> {
+        self.send("create", objects)
+    }
+
+    /// Runs `kubectl VERB -f` with a file of these objects.
+    fn send(&self, verb: &str, objects: &[Value]) -> Result<()> {
         let file = tempfile::NamedTempFile::new_in(&self.directory)?;
         fs::write(
             &file,
             json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string(),
         )?;
-        self.apply_file(file.path())
+        process::run(
+            self.client("kubectl")?.args([verb, "-f"]).arg(file.path()),
+            TIMEOUT,
+        )?
+        .ok()
+        .map(drop)
     }
 
     /// Runs `kubectl apply -f FILE`.

@@ -81,6 +81,6 @@ until [ -e "$CLUSTER/ready" ]; do sleep 0.2; done
 case $(kubelet --version) in *v1.20.*) legacy="--container-runtime=remote --feature-gates=ExecProbeTimeout=false" ;; esac
 keep kubelet --config=kubelet.yaml --kubeconfig="$CLUSTER/$NAME.conf" --node-ip="$ADDRESS" $legacy \
     --container-runtime-endpoint=unix:///run/containerd/containerd.sock
-keep kube-proxy --kubeconfig="$CLUSTER/admin.conf" --bind-address="$ADDRESS" --proxy-mode=iptables \
+keep kube-proxy --kubeconfig="$CLUSTER/admin.conf" --bind-address="$ADDRESS" --proxy-mode="$(cat "$CLUSTER/proxy-mode")" \
     --cluster-cidr=10.32.0.0/12 --oom-score-adj="$score" --conntrack-max-per-core=0
 wait

@@ -19,7 +19,7 @@ pub const PORT: u16 = 8080;
 /// Running pod.
 #[derive(Debug, Clone)]
 pub struct Pod {
-    /// Name in the namespace `default`.
+    /// Name within its namespace.
     pub name: String,
     /// Address in the pod's status.
     pub ip: IpAddr,
@@ -59,18 +59,28 @@ impl Cluster<'_> {
     /// If one does not start.
     pub fn run_pods<const N: usize>(&self, specs: [Value; N]) -> Result<[Pod; N]> {
         self.apply(&specs)?;
-        let names = specs.iter().filter_map(|spec| spec["metadata"]["name"].as_str());
-        let pods: Vec<Pod> = names.map(|name| self.pod(name)).collect::<Result<_>>()?;
-        pods.try_into().ok().context("a pod has no name")
+
+        let mut pods = Vec::new();
+        for spec in &specs {
+            let namespace = spec["metadata"]["namespace"].as_str().unwrap_or("default");
+            let name = spec["metadata"]["name"].as_str().context("a pod has no name")?;
+            pods.push(self.pod_in(namespace, name)?);
+        }
+
+        pods.try_into().ok().context("a pod is missing")
     }
 
-    /// Waits until a pod runs.
+    /// Waits until a pod of the namespace `default` runs.
     ///
     /// # Errors
     /// If it does not start.
     pub fn pod(&self, name: &str) -> Result<Pod> {
+        self.pod_in("default", name)
+    }
+
+    fn pod_in(&self, namespace: &str, name: &str) -> Result<Pod> {
         eventually(&format!("the pod {name}"), || {
-            let pod = self.get(&format!("pod/{name}"))?;
+            let pod = self.get(&format!("--namespace={namespace} pod/{name}"))?;
             ensure!(pod["status"]["phase"] == "Running", "{}", pod["status"]);
             let ip = pod["status"]["podIP"].as_str().unwrap_or_default().parse()?;
             let host = self

@@ -13,13 +13,6 @@ pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
     let rights = rights
         .lines()
         .map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
-    let only_reads = |line: &str| {
-        ["[get]", "[list watch]", "[get list watch]"]
-            .iter()
-            .any(|verbs| line.ends_with(verbs))
-    };
-    let is_harmless =
-        |line: &str| line.starts_with("selfsubject") || only_reads(line) && !line.starts_with("secrets");
     let mut writes = Vec::from_iter(rights.filter(|line| !is_harmless(line)));
     writes.sort();
     let expected = [
@@ -68,4 +61,13 @@ pub(super) fn check_gains_no_rights(cluster: &Cluster) -> Result<()> {
         ensure!(outcome.contains("weave may"), "{change} on {node}: {outcome}");
     }
     Ok(())
+}
+
+/// Returns whether a line of `kubectl auth can-i --list` allows nothing but reading, and not that of Secrets.
+fn is_harmless(line: &str) -> bool {
+    let last_column = line.rsplit('[').next().unwrap_or_default();
+    let mut verbs = last_column.trim_end_matches(']').split_whitespace();
+    let only_reads = verbs.all(|verb| ["get", "list", "watch"].contains(&verb));
+
+    line.starts_with("selfsubject") || (only_reads && !line.starts_with("secrets"))
 }

@@ -1,10 +1,10 @@
-//! docs/guides/kubernetes.md, which leaves weave installed.
+//! The guides for Kubernetes, as an administrator follows them.
 
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use tempfile::TempDir;
 use weave_tests::kubernetes::{Cluster, contrib, programs};
 
@@ -12,7 +12,7 @@ use crate::documents::page::Page;
 use crate::documents::reader::{Machines, follow};
 
 /// Administrator's workstation. It shares this machine's files, so the guide may write only below `~`.
-struct Laptop<'a> {
+pub(super) struct Laptop<'a> {
     cluster: &'a Cluster<'a>,
     home: TempDir,
 }
@@ -35,17 +35,37 @@ impl Machines for Laptop<'_> {
     }
 }
 
+impl<'a> Laptop<'a> {
+    /// Creates a workstation with the files of a release.
+    pub(super) fn new(cluster: &'a Cluster<'a>) -> Result<Self> {
+        let home = tempfile::tempdir()?;
+        fs::copy(cluster.manifest()?, home.path().join("weave-kubernetes.yaml"))?;
+        fs::copy(
+            contrib("reader.yaml"),
+            home.path().join("weave-kubernetes-reader.yaml"),
+        )?;
+        symlink(cluster.lab().host(1)?.binary(), home.path().join("weave-ctl"))?;
+
+        Ok(Self { cluster, home })
+    }
+
+    /// Follows those sections of the migration guide whose headings begin with these texts.
+    pub(super) fn follow_migration_guide(&self, beginnings: &[&str]) -> Result<()> {
+        let sections = Page::read("docs/guides/migrating-kubernetes.md")?.into_sections();
+        for beginning in beginnings {
+            let found = sections
+                .iter()
+                .find(|(heading, _)| heading.starts_with(beginning));
+            let (_, section) = found.with_context(|| format!("the guide has no section {beginning}"))?;
+            follow(self, section)?;
+        }
+
+        Ok(())
+    }
+}
+
+/// Follows the guide that installs weave on a new cluster.
 pub(super) fn install_weave(cluster: &Cluster) -> Result<()> {
-    let home = tempfile::tempdir()?;
-    fs::copy(cluster.manifest()?, home.path().join("weave-kubernetes.yaml"))?;
-    fs::copy(
-        contrib("reader.yaml"),
-        home.path().join("weave-kubernetes-reader.yaml"),
-    )?;
-    symlink(cluster.lab().host(1)?.binary(), home.path().join("weave-ctl"))?;
-    follow(
-        &Laptop { cluster, home },
-        &Page::read("docs/guides/kubernetes.md")?,
-    )?;
+    follow(&Laptop::new(cluster)?, &Page::read("docs/guides/kubernetes.md")?)?;
     cluster.wait_network()
 }

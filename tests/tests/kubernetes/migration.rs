@@ -1,159 +1,189 @@
-//! `kubectl apply` over the DaemonSet of Weave Net 2.8. The programs of Weave Net are not available to tests, so weave
-//! runs in a DaemonSet with Weave Net's containers and volumes, and the test creates the rules that Weave Net leaves
-//! behind.
+//! The way back from a migration. [`super::traffic`] and [`super::policy`] test the way there.
+
+use std::fs;
+use std::thread;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::{Value, json};
-use weave_tests::kubernetes::{BOX, Cluster, eventually, network_policy, pod_spec};
-use weave_tests::process::{self, LIMIT};
+use serde_json::json;
+use weave_tests::kubernetes::{Cluster, Pod, eventually, pod_spec};
+use weave_tests::lab::Host;
+use weave_tests::process;
 
-use super::policy::{check_blocked, pods};
-use super::{ping, reach, service, step, with_cluster};
+use super::guide::Laptop;
+use super::weave_net::{self, Installer, KOPS_KEY, on_disk};
+use super::{step, with_cluster};
 
-/// Script that creates rules and sets like those of Weave Net, which block all new pods, and a set of another program.
-const RULES: &str = r#"
-# Ports of Weave Net have no alias.
-for port in $(ip -brief link | grep -o '^vethwepl[^@]*'); do ip link set "$port" alias ''; done
-ipset create foreign hash:ip
-ipset create weaver-no-masq-local hash:net
-ipset create 'weave-k?Z;25^M}|1s7P3|H9i;*;MhG' hash:ip
-ipset create weave-namespaces list:set
-ipset add weave-namespaces 'weave-k?Z;25^M}|1s7P3|H9i;*;MhG'
-iptables-restore -w --noflush <<'END'
-*mangle
-:WEAVE-CANARY - [0:0]
-COMMIT
-*nat
-:WEAVE - [0:0]
--A POSTROUTING -j WEAVE
--A WEAVE -m set --match-set weaver-no-masq-local dst -j RETURN
-COMMIT
-*filter
-:WEAVE-NPC - [0:0]
-:WEAVE-NPC-DEFAULT - [0:0]
-:WEAVE-NPC-EGRESS - [0:0]
--A INPUT -i weave -j WEAVE-NPC-EGRESS
--I FORWARD -o weave -j DROP
--I FORWARD -o weave -m state --state NEW -j NFLOG --nflog-group 86
--I FORWARD -o weave -m comment --comment "NOTE: this must go before '-j KUBE-FORWARD'" -j WEAVE-NPC
--A WEAVE-NPC -m state --state NEW -j WEAVE-NPC-DEFAULT
--A WEAVE-NPC-DEFAULT -m set --match-set weave-k?Z;25^M}|1s7P3|H9i;*;MhG dst -j ACCEPT
-COMMIT
-END
-"#;
+const DATA_FILE: &str = "/var/lib/weave/weave-netdata.db";
 
 #[test]
 #[ignore = "needs root, Kubernetes"]
-fn the_manifest_replaces_the_daemon_set_of_weave_net() {
-    with_cluster("migration", 2, |cluster| {
-        step("install the old DaemonSet", || install_old(cluster))?;
-        let [old, web] = cluster.run_pods([pod_spec("old", "h1"), pod_spec("web", "h2")])?;
-        web.serve()?;
-        for host in cluster.lab().hosts() {
-            host.sh(RULES)?;
-        }
-        let mut only_new = pods("name", "web");
-        only_new["ingress"] = json!([{"from": [pods("name", "new")]}]);
-        cluster.apply(&[network_policy("only-new", only_new)])?;
-        // The old DaemonSet ignores policies, so the new one finds pods without any rules of weave.
-        ping(&old, &web)?;
+fn one_node_of_kops_moves_and_goes_back_after_a_crash() {
+    with_cluster("migration", 3, |cluster| {
+        let mut web = pod_spec("web", "h2");
+        web["metadata"]["annotations"] = json!({"kubernetes.io/ingress-bandwidth": "10M"});
+        let ([old], sentinels) = weave_net::start(cluster, Installer::Kops, [web])?;
+        let node = cluster.lab().host(2)?;
+        let laptop = Laptop::new(cluster)?;
 
-        // The new pods of the DaemonSet, one on each node, no longer have the container `weave-npc`.
-        step("apply the manifest", || cluster.install_weave())?;
-        eventually("the end of the old containers", || {
-            let names = cluster
-                .kubectl("--namespace=kube-system get pods --output=jsonpath={..spec.containers[*].name}")?;
-            ensure!(names == "weave weave", "the containers are {names}");
-            Ok(())
+        step("the first steps of the guide", || {
+            laptop.follow_migration_guide(&["1.", "2.", "3."])
+        })?;
+        step("only one node has moved", || check_moved(cluster, node))?;
+        step("inherited pods keep what their policies allow", || {
+            sentinels.check_allowed()
         })?;
 
-        // The rules and sets of Weave Net are removed. Those of Kubernetes, Docker and other programs remain.
-        for host in cluster.lab().hosts() {
-            eventually("the removal of the old rules", || {
-                let (rules, sets) = (
-                    host.exec(&["iptables-save"])?.ok()?,
-                    host.exec(&["ipset", "list", "-name"])?.ok()?,
-                );
-                let old = [
-                    "WEAVE-NPC",
-                    "WEAVE-CANARY",
-                    ":WEAVE ",
-                    "NFLOG",
-                    "-o weave -j DROP",
-                ];
-                ensure!(
-                    sets == "foreign\n" && !old.iter().any(|part| rules.contains(part)),
-                    "{sets}{rules}"
-                );
-                ensure!(
-                    rules.contains("-j KUBE-FORWARD") && rules.contains("-j DOCKER-USER"),
-                    "{rules}"
-                );
-                Ok(())
-            })?;
-        }
+        let [new] = cluster.run_pods([pod_spec("new", "h2")])?;
+        ensure!(new.ip != old.ip, "{} is used twice", new.ip);
+        ensure!(!has_ring(node)?, "Weave Net could start with outdated addresses");
 
-        // A new pod gets an unused address from the range that was configured in the old DaemonSet.
-        let [new] = cluster.run_pods([pod_spec("new", "h1")])?;
-        ensure!(
-            new.ip != old.ip && new.ip.to_string().starts_with("10.40.1."),
-            "the new pod has {}",
-            new.ip
-        );
+        step("weave crashes for good", || break_daemon(cluster, node))?;
+        step("go back", || {
+            thread::scope(|scope| {
+                let guide = scope.spawn(|| laptop.follow_migration_guide(&["Go back"]));
+                play_weave_net(cluster, node, &new)?;
+                guide.join().ok().context("the guide has panicked")?
+            })
+        })?;
+        step("weave has left", || check_left(cluster, node))?;
 
-        // The policy now applies to the old pods: only `new` may connect to `web`.
-        check_blocked(&old, web.address())?;
-        ping(&web, &old)?;
-        reach(&new.netns, service(cluster, "web", json!({}))?, &web)?;
-
-        // Weave Net's usual command for the status still works.
-        let status = cluster.kubectl(
-            "--namespace=kube-system exec daemonset/weave-net -c weave -- /home/weave/weave --local status",
-        )?;
-        ensure!(status.contains("Range: 10.40.1.0/24"), "{status}");
-        Ok(())
+        sentinels.check_allowed()?;
+        sentinels.finish()
     });
 }
 
-/// Installs weave's manifest with parts of Weave Net's DaemonSet added, network policies off (`EXPECT_NPC=0`), and an
-/// address range that the administrator has set with `kubectl set env`.
-fn install_old(cluster: &Cluster) -> Result<()> {
-    let mut read = cluster.client("kubectl")?;
-    read.args(["create", "--dry-run=client", "--output=json", "-f"])
-        .arg(cluster.manifest()?);
-    let text = process::run(&mut read, LIMIT)?.ok()?;
-    let mut objects: Vec<Value> = serde_json::Deserializer::from_str(&text)
-        .into_iter()
-        .collect::<Result<_, _>>()?;
-    let position = objects.iter().position(|object| object["kind"] == "DaemonSet");
-    let mut daemons = objects.remove(position.context("the manifest has no DaemonSet")?);
-    for (list, item) in [
-        ("containers", json!({"name": "weave-npc", "image": BOX})),
-        ("containers/0/env", json!({"name": "EXPECT_NPC", "value": "0"})),
-        (
-            "containers/0/volumeMounts",
-            json!({"name": "weavedb", "mountPath": "/weavedb"}),
-        ),
-        (
-            "volumes",
-            json!({"name": "cni-bin", "hostPath": {"path": "/opt"}}),
-        ),
-    ] {
-        let items = daemons.pointer_mut(&format!("/spec/template/spec/{list}"));
-        items.and_then(Value::as_array_mut).context(list)?.push(item);
-    }
-    // The service account is created last. No pod can start before it exists, so all pods get `IPALLOC_RANGE`.
-    cluster.apply(&[daemons])?;
-    cluster
-        .kubectl("--namespace=kube-system set env daemonset/weave-net -c weave IPALLOC_RANGE=10.40.1.0/24")?;
-    eventually("the controller to see the variable", || {
-        let daemons = cluster.get("--namespace=kube-system controllerrevisions")?;
+/// Checks that `node` runs weave without Weave Net's rules, and that the rest is as Weave Net has left it.
+fn check_moved(cluster: &Cluster, node: &Host) -> Result<()> {
+    for host in cluster.lab().hosts() {
+        let rules = host.sh("iptables-save; ipset list -name")?;
+        let has_moved = host.name() == node.name();
+        for part in ["WEAVE-NPC", "WEAVE-CANARY", "NFLOG", "weaver-no-masq-local"] {
+            ensure!(
+                rules.contains(part) != has_moved,
+                "{part} on {}:\n{rules}",
+                host.name()
+            );
+        }
         ensure!(
-            daemons.to_string().contains("IPALLOC_RANGE"),
-            "no revision has it"
+            rules.contains("-j KUBE-FORWARD") && rules.contains("-j DOCKER-USER"),
+            "{rules}"
         );
+    }
+
+    let ports = node.sh("ip -oneline link | grep vethwepl")?;
+    ensure!(ports.lines().all(|port| port.contains("alias weave ")), "{ports}");
+
+    eventually("the bandwidth limit of an inherited pod", || {
+        let queues = node.sh("tc qdisc show")?;
+        ensure!(queues.contains("rate 10Mbit"), "{queues}");
         Ok(())
     })?;
-    cluster.apply(&objects)?;
-    cluster.wait_network()
+
+    let secret = cluster.get("--namespace=kube-system secret/weave-net")?;
+    let password = &secret["data"][KOPS_KEY];
+    ensure!(
+        password.is_string() && *password == secret["data"]["password"],
+        "{secret}"
+    );
+
+    // Weave Net's usual command for the status still works.
+    let pod = cluster.kubectl(
+        "--namespace=kube-system get pods --selector=name=weave-net --field-selector=spec.nodeName=h2 --output=name",
+    )?;
+    let status = cluster.kubectl(&format!(
+        "--namespace=kube-system exec {pod} -c weave -- /home/weave/weave --local status"
+    ))?;
+    ensure!(status.contains("Range: 10.32.0.0/12"), "{status}");
+
+    Ok(())
+}
+
+/// Returns whether Weave Net's data file contains a text.
+fn data_file_has(node: &Host, text: &str) -> Result<bool> {
+    let file = fs::read(on_disk(node, DATA_FILE))?;
+    Ok(String::from_utf8_lossy(&file).contains(text))
+}
+
+fn has_ring(node: &Host) -> Result<bool> {
+    data_file_has(node, "ownedAddresses")
+}
+
+/// Kills the daemon, and keeps it from starting again.
+fn break_daemon(cluster: &Cluster, node: &Host) -> Result<()> {
+    let container = json!({"name": "weave", "env": [{"name": "IPALLOC_RANGE", "value": "10.244.0.0/16"}]});
+    let patch = json!({"spec": {"template": {"spec": {"containers": [container]}}}});
+    cluster.kubectl(&format!(
+        "--namespace=kube-system patch daemonset weave-net --patch={patch}"
+    ))?;
+
+    let daemons = "--namespace=kube-system --selector=name=weave-net --field-selector=spec.nodeName=h2";
+    for pid in node.daemon_pids() {
+        let command = fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
+        if !command.contains("--rollback") {
+            process::signal(pid, libc::SIGKILL);
+        }
+    }
+    cluster.kubectl(&format!("delete pods {daemons}"))?;
+
+    eventually("the daemon to refuse its range", || {
+        let pods = cluster.get(&format!("pods {daemons}"))?;
+        ensure!(pods.to_string().contains("set IPALLOC_RANGE to"), "it has not");
+        Ok(())
+    })
+}
+
+/// Does what Weave Net does once its pod runs on `node`, and checks at each step what weave has done for it.
+fn play_weave_net(cluster: &Cluster, node: &Host, new_pod: &Pod) -> Result<()> {
+    eventually("the data for Weave Net", || {
+        ensure!(has_ring(node)?, "there is only the placeholder");
+        Ok(())
+    })?;
+
+    // A port has the beginning of the ID under which Weave Net will release the pod's address.
+    let port = node.sh(&format!(
+        "ip -oneline link | grep 'alias weave .* {}$' | grep -o 'vethwepl[^@]*'",
+        new_pod.ip
+    ))?;
+    let id = port.trim().trim_start_matches("vethwepl");
+    ensure!(
+        data_file_has(node, id)?,
+        "the data lack the address of a pod that weave has attached"
+    );
+
+    let annotations = &cluster.get("node/h2")?["metadata"]["annotations"];
+    ensure!(
+        annotations["weave.works/identity"].is_null(),
+        "weave's nodes would refuse this one"
+    );
+
+    // The sentinels meet only weave's filters until here.
+    ensure!(
+        has_weave_rules(node)?,
+        "weave has left before weave-npc was ready"
+    );
+    node.sh("ip link set vethwe-bridge master weave up")?;
+    weave_net::install_rules(node)?;
+
+    for host in cluster.lab().hosts() {
+        fs::write(on_disk(host, "/var/lib/weave/ready"), "")?;
+    }
+    Ok(())
+}
+
+fn has_weave_rules(node: &Host) -> Result<bool> {
+    let rules = node.sh("nft list ruleset; tc qdisc show; for port in $(ip -brief link | grep -o '^vethwepl[^@]*'); do tc filter show dev $port ingress; done")?;
+    Ok(["table ip weave", "WEAVE-FORWARD", "weave_pod_out", "qdisc tbf"]
+        .iter()
+        .any(|part| rules.contains(part)))
+}
+
+fn check_left(cluster: &Cluster, node: &Host) -> Result<()> {
+    eventually("the removal of weave's rules", || {
+        ensure!(!has_weave_rules(node)?, "some remain");
+        Ok(())
+    })?;
+
+    let secret = cluster.get("--namespace=kube-system secret/weave-net")?;
+    ensure!(secret["data"][KOPS_KEY].is_string(), "{secret}");
+    Ok(())
 }

@@ -11,7 +11,7 @@ use weave_tests::kubernetes::{
 use weave_tests::lab::netns;
 
 use super::tools::Workstation;
-use super::{ATTEMPT, reach, service, step, with_cluster};
+use super::{ATTEMPT, reach, service, step, weave_net, with_cluster};
 
 /// Time without an answer after which a connection counts as blocked.
 pub const SILENCE: Duration = Duration::from_millis(300);
@@ -126,68 +126,88 @@ pub fn admin_policy(mut spec: Value) -> Value {
 fn policies_apply_to_pods_and_services() {
     with_cluster("policy", 2, |cluster| {
         step("follow the guide", || super::guide::install_weave(cluster))?;
-        let specs = [("web", "h2"), ("db", "h2"), ("near", "h2"), ("far", "h1")];
-        let [web, db, near, far] = cluster.run_pods(specs.map(|(name, node)| pod_spec(name, node)))?;
-        let (web, db) = (Server::start(cluster, web)?, Server::start(cluster, db)?);
-        step("all is open without a policy", || {
-            db.expect(&[&near, &far], &[])?;
-            web.expect(&[&near, &far], &[])
-        })?;
-        step("ingress follows the labels of pods", || {
-            let mut spec = pods("name", "web");
-            // The TCP port with the name `web`, and all UDP ports.
-            let ports = json!([{"port": "web"}, {"protocol": "UDP"}]);
-            spec["ingress"] = json!([{"from": [pods("role", "client")], "ports": ports}]);
-            cluster.apply(&[network_policy("ingress", spec)])?;
-            web.expect(&[], &[&near, &far])?;
-            // The pod's own node is always admitted, because the kubelet's probes come from there.
-            reach(cluster.lab().host(2)?.netns(), web.pod.address(), &web.pod)?;
-            cluster.kubectl("label pod/far role=client")?;
-            web.expect(&[&far], &[&near])?;
-            cluster.kubectl("label pod/near role=client")?;
-            web.expect(&[&near, &far], &[])
-        })?;
-        step("egress rules apply to the pods behind a Service", || {
-            let mut spec = pods("role", "client");
-            spec["egress"] = json!([{"to": [pods("name", "web")]}]);
-            cluster.apply(&[network_policy("egress", spec)])?;
-            db.expect(&[], &[&near, &far])?;
-            web.expect(&[&near, &far], &[])
-        })?;
-        step("a new pod is restricted from its start", || {
-            let mut spec = pod_spec("new", "h1");
-            spec["metadata"]["labels"]["role"] = "client".into();
-            let [new] = cluster.run_pods([spec])?;
-            check_blocked(&new, db.pod.address())?;
-            web.expect(&[&new], &[])
-        })?;
-        step(
-            "ClusterNetworkPolicy is defined later, and takes precedence",
-            || {
-                cluster.apply_file(&contrib("cluster-network-policy.yaml"))?;
-                let mut from = pods("name", "far");
-                from["namespaceSelector"] = json!({});
-                let rule = json!({"action": "Deny", "from": [{"pods": from}]});
-                let policy = [admin_policy(
-                    json!({"subject": {"namespaces": {}}, "ingress": [rule]}),
-                )];
-                eventually("the new kind", || cluster.apply(&policy))?;
-                web.expect(&[&near], &[&far])
-            },
-        )?;
-        step("deleted policies restrict nothing", || {
-            cluster.kubectl("delete networkpolicies,clusternetworkpolicies --all")?;
-            db.expect(&[&near, &far], &[])
-        })?;
-        let workstation = step("install kubectl weave", || Workstation::new(cluster))?;
-        step("its role only reads", || workstation.check_only_reads())?;
-        step("ping follows Services", || workstation.check_ping(&far, &web.pod))?;
-        step("domainNames is refused", || workstation.check_domain_names())?;
-        step("a suggestion keeps what was seen", || {
-            workstation.check_suggestion(&web.pod, &db.pod)
-        })?;
-        step("egress rules hold for a pod's own node", || {
-            check_own_node(cluster)
-        })
+
+        check_policies(cluster, cluster.run_pods(pod_specs())?)
     });
+}
+
+#[test]
+#[ignore = "needs root, Kubernetes"]
+fn policies_apply_in_a_cluster_that_began_as_weave_net() {
+    with_cluster("inherited-policy", 3, |cluster| {
+        let (pods, sentinels) = weave_net::migrate_with_pods(cluster, pod_specs())?;
+
+        check_policies(cluster, pods)?;
+        sentinels.finish()
+    });
+}
+
+fn pod_specs() -> [Value; 4] {
+    let places = [("web", "h2"), ("db", "h2"), ("near", "h2"), ("far", "h1")];
+    places.map(|(name, node)| pod_spec(name, node))
+}
+
+/// Runs all checks with the pods of [`pod_specs`].
+fn check_policies(cluster: &Cluster, [web, db, near, far]: [Pod; 4]) -> Result<()> {
+    let (web, db) = (Server::start(cluster, web)?, Server::start(cluster, db)?);
+    step("all is open without a policy", || {
+        db.expect(&[&near, &far], &[])?;
+        web.expect(&[&near, &far], &[])
+    })?;
+    step("ingress follows the labels of pods", || {
+        let mut spec = pods("name", "web");
+        // The TCP port with the name `web`, and all UDP ports.
+        let ports = json!([{"port": "web"}, {"protocol": "UDP"}]);
+        spec["ingress"] = json!([{"from": [pods("role", "client")], "ports": ports}]);
+        cluster.apply(&[network_policy("ingress", spec)])?;
+        web.expect(&[], &[&near, &far])?;
+        // The pod's own node is always admitted, because the kubelet's probes come from there.
+        reach(cluster.lab().host(2)?.netns(), web.pod.address(), &web.pod)?;
+        cluster.kubectl("label pod/far role=client")?;
+        web.expect(&[&far], &[&near])?;
+        cluster.kubectl("label pod/near role=client")?;
+        web.expect(&[&near, &far], &[])
+    })?;
+    step("egress rules apply to the pods behind a Service", || {
+        let mut spec = pods("role", "client");
+        spec["egress"] = json!([{"to": [pods("name", "web")]}]);
+        cluster.apply(&[network_policy("egress", spec)])?;
+        db.expect(&[], &[&near, &far])?;
+        web.expect(&[&near, &far], &[])
+    })?;
+    step("a new pod is restricted from its start", || {
+        let mut spec = pod_spec("new", "h1");
+        spec["metadata"]["labels"]["role"] = "client".into();
+        let [new] = cluster.run_pods([spec])?;
+        check_blocked(&new, db.pod.address())?;
+        web.expect(&[&new], &[])
+    })?;
+    step(
+        "ClusterNetworkPolicy is defined later, and takes precedence",
+        || {
+            cluster.apply_file(&contrib("cluster-network-policy.yaml"))?;
+            let mut from = pods("name", "far");
+            from["namespaceSelector"] = json!({});
+            let rule = json!({"action": "Deny", "from": [{"pods": from}]});
+            let policy = [admin_policy(
+                json!({"subject": {"namespaces": {}}, "ingress": [rule]}),
+            )];
+            eventually("the new kind", || cluster.apply(&policy))?;
+            web.expect(&[&near], &[&far])
+        },
+    )?;
+    step("deleted policies restrict nothing", || {
+        cluster.kubectl("delete networkpolicies,clusternetworkpolicies --all")?;
+        db.expect(&[&near, &far], &[])
+    })?;
+    let workstation = step("install kubectl weave", || Workstation::new(cluster))?;
+    step("its role only reads", || workstation.check_only_reads())?;
+    step("ping follows Services", || workstation.check_ping(&far, &web.pod))?;
+    step("domainNames is refused", || workstation.check_domain_names())?;
+    step("a suggestion keeps what was seen", || {
+        workstation.check_suggestion(&web.pod, &db.pod)
+    })?;
+    step("egress rules hold for a pod's own node", || {
+        check_own_node(cluster)
+    })
 }

@@ -34,7 +34,7 @@ pub(super) fn wait_password_on(host: &Host, password: &str) -> Result<()> {
 }
 
 /// Waits until all nodes use only this password, and are connected.
-fn wait_password(cluster: &Cluster, password: &str) -> Result<()> {
+pub(super) fn wait_password(cluster: &Cluster, password: &str) -> Result<()> {
     for host in cluster.lab().hosts() {
         wait_password_on(host, password)?;
     }

@@ -7,12 +7,12 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use weave_tests::kubernetes::{Cluster, OUTSIDE, Pod, eventually, pod_spec, request_tcp, request_udp};
 use weave_tests::policy::receive_sender_address;
 use weave_tests::process::{LIMIT, wait_for_without_backoff};
 
-use super::{ATTEMPT, ipam, ping, reach, service, step, with_cluster};
+use super::{ATTEMPT, ipam, ping, reach, service, step, weave_net, with_cluster};
 
 /// Port of the second node that is forwarded to its pod.
 pub(super) const HOST_PORT: u16 = 8000;
@@ -25,36 +25,58 @@ fn pods_and_services_work_through_updates_and_crashes() {
         // A new cluster is closed to strangers.
         ensure!(cluster.get("--namespace=kube-system secret/weave-net")?["data"]["password"].is_string());
         ensure!(cluster.lab().host(1)?.report()?.router.encryption);
-        let mut web = pod_spec("web", "h2");
-        web["spec"]["containers"][0]["ports"][0]["hostPort"] = HOST_PORT.into();
-        let [web, clients @ ..] = cluster.run_pods([
-            web,
-            pod_spec("c1", "h1"),
-            pod_spec("c2", "h2"),
-            pod_spec("c3", "h3"),
-        ])?;
-        web.serve()?;
-        step("pods reach each other", || {
-            clients
-                .iter()
-                .try_for_each(|from| clients.iter().try_for_each(|to| ping(from, to)))
-        })?;
-        step("direct connections take the fast path", || {
-            check_fast_path(cluster, &web, &clients)
-        })?;
-        let address = service(cluster, "web", json!({"type": "NodePort"}))?;
-        step("ClusterIP", || check_cluster_ip(cluster, address, &web, &clients))?;
-        step("a pod does not hide behind a node", || {
-            super::node_ports::check_real_senders(cluster, &web, &clients)
-        })?;
-        step("NodePort and hostPort", || {
-            check_node_ports(cluster, &web, &clients)
-        })?;
-        step("update the DaemonSet", || {
-            check_update(cluster, address, &web, &clients)
-        })?;
-        step("kill a daemon while pods start", || check_crash(cluster, &web))
+
+        check_traffic(cluster, cluster.run_pods(pod_specs())?)
     });
+}
+
+#[test]
+#[ignore = "needs root, Kubernetes"]
+fn pods_and_services_work_in_a_cluster_that_began_as_weave_net() {
+    with_cluster("inherited-traffic", 3, |cluster| {
+        let (pods, sentinels) = weave_net::migrate_with_pods(cluster, pod_specs())?;
+
+        check_traffic(cluster, pods)?;
+        sentinels.finish()
+    });
+}
+
+/// Returns a server on the second node, and a client on each node.
+fn pod_specs() -> [Value; 4] {
+    let mut web = pod_spec("web", "h2");
+    web["spec"]["containers"][0]["ports"][0]["hostPort"] = HOST_PORT.into();
+
+    [
+        web,
+        pod_spec("c1", "h1"),
+        pod_spec("c2", "h2"),
+        pod_spec("c3", "h3"),
+    ]
+}
+
+/// Runs all checks with the pods of [`pod_specs`].
+fn check_traffic(cluster: &Cluster, [web, clients @ ..]: [Pod; 4]) -> Result<()> {
+    web.serve()?;
+    step("pods reach each other", || {
+        clients
+            .iter()
+            .try_for_each(|from| clients.iter().try_for_each(|to| ping(from, to)))
+    })?;
+    step("direct connections take the fast path", || {
+        check_fast_path(cluster, &web, &clients)
+    })?;
+    let address = service(cluster, "web", json!({"type": "NodePort"}))?;
+    step("ClusterIP", || check_cluster_ip(cluster, address, &web, &clients))?;
+    step("a pod does not hide behind a node", || {
+        super::node_ports::check_real_senders(cluster, &web, &clients)
+    })?;
+    step("NodePort and hostPort", || {
+        check_node_ports(cluster, &web, &clients)
+    })?;
+    step("update the DaemonSet", || {
+        check_update(cluster, address, &web, &clients)
+    })?;
+    step("kill a daemon while pods start", || check_crash(cluster, &web))
 }
 
 /// Sends 4 MB to the echo server and back.

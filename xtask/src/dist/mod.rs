@@ -254,11 +254,13 @@ fn chart(place: &Place, work: &Path, out: &Path) -> Result<()> {
         "values.yaml",
         "templates/weave.yaml",
         "templates/reader.yaml",
+        "templates/rollback.yaml",
     ] {
         copy(&format!("chart/{name}"), work.join("weave").join(name))?;
     }
     tar(work, &["weave"], &out.join(format!("weave-{VERSION}.tgz")))?;
     copy("reader.yaml", out.join("weave-kubernetes-reader.yaml"))?;
+    copy("rollback.yaml", out.join("weave-kubernetes-rollback.yaml"))?;
     copy("weave.yaml", out.join("weave-kubernetes.yaml"))
 }
 

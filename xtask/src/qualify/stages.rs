@@ -63,6 +63,7 @@ pub const STAGES: &[Stage] = &[
     Stage::new("esp-and-verifier", Tier::Gate, &["test --kernel 6.12 esp-and-verifier --allow-flaky"]).beside_next(),
     Stage::new("gate-tests", Tier::Gate, &["test --tier gate --allow-flaky"]),
 
+    Stage::new("ipvs-on-6.12", Tier::Nightly, &["test --kernel 6.12 ipvs"]).beside_next(),
     Stage::new("nightly-tests", Tier::Nightly, &["test --tier nightly --allow-flaky"]),
     Stage::new("start-on-docker-20", Tier::Nightly, &["test container-start --allow-flaky"]).with(&[DOCKER_20]),
     Stage::new("smoke-on-5.10", Tier::Nightly, &["test --kernel 5.10 smoke --allow-flaky"]).beside_next(),

@@ -15,10 +15,12 @@ pub struct Group {
 
 /// Name of the short group for the oldest kernel, and for the table of kernels.
 pub const SMOKE: &str = "smoke";
+/// Name of the only group that runs Kubernetes in a virtual machine.
+pub const IPVS: &str = "ipvs";
 /// Name of the group that the gate runs in a virtual machine.
 pub const ESP_AND_VERIFIER: &str = "esp-and-verifier";
 
-const GROUPS: [Group; 5] = [
+const GROUPS: [Group; 6] = [
     Group {
         name: ESP_AND_VERIFIER,
         members: &[
@@ -60,6 +62,11 @@ const GROUPS: [Group; 5] = [
             "host_keys::revocation::a_revoked_host_loses_its_keys_for_encrypted_traffic",
         ],
         has_all_datapaths: true,
+    },
+    Group {
+        name: IPVS,
+        members: &["kubernetes::ipvs"],
+        has_all_datapaths: false,
     },
     // Engines differ most in when they call the plugin, and in what they have set up by then.
     Group {

@@ -7,16 +7,17 @@ use std::{fs, thread};
 use anyhow::{Context, Result, anyhow, ensure};
 
 use super::binaries::{END_TO_END, Test};
-use super::group::{self, ESP_AND_VERIFIER, Group, SMOKE};
+use super::group::{self, ESP_AND_VERIFIER, Group, IPVS, SMOKE};
 use super::nextest::Build;
 use super::requirement::Requirement;
 use super::results::{Finished, Outcome};
 use super::{Results, Tier, build_programs, selection, tools, two_machines};
+use crate::setup_kubernetes;
 use crate::shell::{root, target};
 use crate::vm::{Arch, Guest, Kernel, Machine, unpack_open_vswitch};
 
 /// Time limit of one test in an emulated machine.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(20 * 60);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(40 * 60);
 /// Largest number of machines at a time. Each may take 3 GB.
 const MAX_MACHINES: usize = 4;
 
@@ -74,7 +75,10 @@ impl Run {
         let is_for_gate = name == Some(ESP_AND_VERIFIER);
         tools::install(results, if is_for_gate { Tier::Gate } else { Tier::Nightly })?;
         let guest = Guest::prepare(kernel, arch)?;
-        if !is_for_gate && name != Some(SMOKE) {
+        let has_kubernetes = name == Some(IPVS);
+        if has_kubernetes {
+            setup_kubernetes::run(Some(setup_kubernetes::Source::CondaForge))?;
+        } else if !is_for_gate && name != Some(SMOKE) {
             unpack_open_vswitch()?;
         }
         self.features.push(("release".to_owned(), guest.release.clone()));
@@ -101,8 +105,9 @@ impl Run {
         }
         let is_group = name.and_then(Group::named).is_some();
         let tests = results.runnable(tests, |requirement| match requirement {
-            // These are too slow in an emulated machine.
-            Requirement::Kubernetes | Requirement::WholeMachines | Requirement::PreviousRelease => false,
+            // These are too slow in an emulated machine, unless a test cannot run elsewhere.
+            Requirement::Kubernetes => has_kubernetes,
+            Requirement::WholeMachines | Requirement::PreviousRelease => false,
             Requirement::ReferenceKernel => kernel == Kernel::Trixie,
             // The kernels are known, so a test of a group fails if anything else is missing.
             Requirement::Netkit if is_group => kernel.has_netkit(),

@@ -21,6 +21,7 @@ pub enum Requirement {
     Esp,
     Netkit,
     OpenVswitch,
+    Ipvs,
     /// The virtual machine with Linux 6.12, for limits that differ from kernel to kernel.
     ReferenceKernel,
     Kubernetes,
@@ -40,12 +41,13 @@ pub enum Requirement {
 }
 
 impl Requirement {
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 21] = [
         Self::Root,
         Self::Bpf,
         Self::Esp,
         Self::Netkit,
         Self::OpenVswitch,
+        Self::Ipvs,
         Self::ReferenceKernel,
         Self::Kubernetes,
         Self::Helm,
@@ -84,6 +86,7 @@ impl Requirement {
             Self::Esp => "ESP",
             Self::Netkit => "netkit",
             Self::OpenVswitch => "Open vSwitch",
+            Self::Ipvs => "IPVS",
             Self::ReferenceKernel => "the reference kernel",
             Self::Kubernetes => "Kubernetes",
             Self::Helm => "Helm",
@@ -111,7 +114,7 @@ impl Requirement {
     /// that has its own stage. The setup should have provided anything else.
     pub fn may_be_missing(self) -> bool {
         let depends_on_kernel =
-            self.is_datapath() || matches!(self, Self::ReferenceKernel | Self::LegacyIptables);
+            self.is_datapath() || matches!(self, Self::Ipvs | Self::ReferenceKernel | Self::LegacyIptables);
         depends_on_kernel || self.build().is_some()
     }
 
@@ -144,6 +147,7 @@ impl Requirement {
             // netkit exists since Linux 6.7, but works as a bridge port only since 6.10.
             Self::Netkit => r"ip link add probe type netkit && ! uname -r | grep '^6\.[789]\.'",
             Self::OpenVswitch => "genl ctrl get name ovs_datapath",
+            Self::Ipvs => "test -e /proc/net/ip_vs && ip link add probe type dummy",
             Self::ReferenceKernel => "false",
             Self::Kubernetes => &built("kubernetes"),
             Self::Helm => &built("kubernetes/helm"),
@@ -170,6 +174,7 @@ impl Requirement {
             Self::Bpf => "run outside a container, on a kernel with CONFIG_BPF_SYSCALL",
             Self::Esp | Self::Netkit | Self::OpenVswitch => "cargo xtask test --kernel 6.12 datapaths",
             Self::ReferenceKernel => "cargo xtask test --kernel 6.12 esp-and-verifier",
+            Self::Ipvs => "cargo xtask test --kernel 6.12 ipvs",
             Self::Kubernetes => "cargo xtask test kubernetes",
             Self::Helm => "cargo xtask setup --kubernetes=conda-forge",
             Self::Schemathesis => "run the tests with access to PyPI",

@@ -19,6 +19,9 @@ add proc /proc
 add sysfs /sys
 add bpf /sys/fs/bpf
 add cgroup2 /sys/fs/cgroup
+# On a real host, systemd passes on the controllers and sets a name. Kubernetes needs both.
+sed 's/[^ ]*/+&/g' /new/sys/fs/cgroup/cgroup.controllers >/new/sys/fs/cgroup/cgroup.subtree_control
+hostname guest
 add devtmpfs /dev
 add devpts /dev/pts
 add tmpfs /dev/shm

@@ -4,7 +4,17 @@
               value: {{ $value | quote }}
 {{- end }}
 {{- end -}}
-# weave for Kubernetes: see docs/reference/kubernetes.md. All names are those of Weave Net 2.8, which these objects replace.
+{{- /* The selector of a DaemonSet cannot change, and Helm would keep Weave Net's containers beside weave's. */ -}}
+{{- $selector := dict "name" "weave-net" -}}
+{{- with lookup "apps/v1" "DaemonSet" .Release.Namespace "weave-net" -}}
+  {{- $selector = .spec.selector.matchLabels -}}
+  {{- range .spec.template.spec.containers -}}
+    {{- if and (eq .name "weave") (ne (first (.command | default (list ""))) "weave-ctl") -}}
+      {{- fail "This cluster runs Weave Net. Replace it with 'kubectl weave migrate' first; Helm can adopt the result." -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+# weave for Kubernetes: see docs/reference/kubernetes.md. To replace Weave Net, run `kubectl weave migrate` instead.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -31,10 +41,11 @@ metadata:
   labels: {name: weave-net}
   annotations: {helm.sh/resource-policy: keep}
 ---
+# The roles have other names than Weave Net's, so that neither manifest takes rights from the other's running pods.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
-  name: weave-net
+  name: weave
   labels: {name: weave-net}
 rules:
   # Peers, and the condition NetworkUnavailable. The admission policy below limits `patch`.
@@ -47,13 +58,15 @@ rules:
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
   - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
+  # Only for weave-npc, which uses the same account during a migration and after a rollback.
+  - {apiGroups: [""], resources: [namespaces], verbs: [get]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
-  name: weave-net
+  name: weave
   labels: {name: weave-net}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weave-net}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weave}
 subjects:
   - kind: ServiceAccount
     name: weave-net
@@ -62,7 +75,7 @@ subjects:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: weave-net
+  name: weave
   namespace: {{ .Release.Namespace }}
   labels: {name: weave-net}
 rules:
@@ -76,10 +89,10 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: weave-net
+  name: weave
   namespace: {{ .Release.Namespace }}
   labels: {name: weave-net}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: weave-net}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: weave}
 subjects:
   - kind: ServiceAccount
     name: weave-net
@@ -96,12 +109,15 @@ metadata:
   {{- end }}
 spec:
   selector:
-    matchLabels: {name: weave-net}
-  updateStrategy: {type: RollingUpdate}
+    matchLabels:
+      {{- toYaml $selector | nindent 6 }}
+  updateStrategy:
+    {{- toYaml .Values.updateStrategy | nindent 4 }}
   minReadySeconds: 5
   template:
     metadata:
-      labels: {name: weave-net}
+      labels:
+        {{- merge (dict "name" "weave-net") $selector | toYaml | nindent 8 }}
       {{- with .Values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
@@ -110,26 +126,17 @@ spec:
       priorityClassName: system-node-critical
       nodeSelector:
         {{- toYaml .Values.nodeSelector | nindent 8 }}
-      tolerations: [{operator: Exists}]
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
+      tolerations:
+        {{- toYaml .Values.tolerations | nindent 8 }}
       hostNetwork: true
       # The daemon finds the network namespaces of pods through the processes of the node.
       hostPID: true
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{ toJson . }}
       {{- end }}
-      initContainers:
-        - name: weave-init
-          image: {{ .Values.image }}
-          imagePullPolicy: {{ .Values.imagePullPolicy }}
-          command: [weave-ctl, cni, install, --bin-dir=/host/opt/cni/bin, --conf-dir=/host/etc/cni/net.d]
-          {{- with pick .Values.env "HAIRPIN_MODE" }}
-          env:
-            {{- template "weave.env" . }}
-          {{- end }}
-          securityContext: {privileged: true}
-          volumeMounts:
-            - {name: cni-plugins, mountPath: /host/opt/cni/bin}
-            - {name: cni-networks, mountPath: /host/etc/cni/net.d}
       containers:
         - name: weave
           image: {{ .Values.image }}
@@ -166,8 +173,8 @@ spec:
             - {name: run, mountPath: /run/weave}
             - {name: netns, mountPath: /run/netns, mountPropagation: HostToContainer}
             - {name: bpf, mountPath: /sys/fs/bpf}
-            - {name: cni-plugins, mountPath: /host/opt/cni/bin, readOnly: true}
-            - {name: cni-networks, mountPath: /host/etc/cni/net.d, readOnly: true}
+            - {name: cni-plugins, mountPath: /host/opt/cni/bin}
+            - {name: cni-networks, mountPath: /host/etc/cni/net.d}
             - {name: machine-id, mountPath: /etc/machine-id, readOnly: true}
             - {name: xtables-lock, mountPath: /run/xtables.lock}
       volumes:

@@ -10,6 +10,7 @@ use weave_ipam::allocator::Persisted;
 use weave_ipam::message::encode_ring;
 use weave_linux::{Netlink, migration};
 use weave_mesh::gob::{Fields, Type, encode, put_bytes, put_uint};
+use weave_node::policy::OBJECT_PREFIX;
 use weave_store::{Store, Stored, attached_key};
 use weave_types::address::Cidr;
 use weave_types::file::replace_private;
@@ -20,6 +21,9 @@ use super::{BUCKET, FILE_NAMES, MAJOR, boltdb, fingerprint, names};
 pub const RETURNED: &str = "returned";
 /// Flag with the place to which that file was copied.
 const RETURNED_TO: &str = "returned-to";
+
+/// Flag that Weave Net sets on every Kubernetes node. It is imported with the file.
+const RECLAIM_FLAG: &str = "peer-reclaim";
 
 const CIDR: Type = Type::Struct("CIDR", &[("Addr", Type::Uint), ("PrefixLen", Type::Int)]);
 const OWNER: Type = Type::Struct(
@@ -99,6 +103,15 @@ impl Export {
     }
 }
 
+/// Returns whether weave has taken over this Kubernetes node from Weave Net, and so has Weave Net's peer name.
+///
+/// # Errors
+/// If the store cannot be read.
+pub fn is_inherited_node(data_dir: &Path) -> anyhow::Result<bool> {
+    let store = Store::open(data_dir.join(weave_store::FILE_NAME))?;
+    Ok(store.load()?.flags.contains_key(RECLAIM_FLAG))
+}
+
 /// Returns the ID under which Weave Net knows an owner. Its CNI plugin releases addresses by the container's ID.
 fn id_in_weave_net(owner: &str) -> String {
     InterfaceId::from_owner(owner).map_or_else(|| owner.to_owned(), |id| id.container)
@@ -124,7 +137,7 @@ pub(super) fn file_of(stored: &Stored) -> Vec<u8> {
         }
     });
     let mut items = BTreeMap::from([(&b"version"[..], vec![MAJOR, 0]), (b"directPeers", peers)]);
-    if let Some(flag) = stored.flags.get("peer-reclaim") {
+    if let Some(flag) = stored.flags.get(RECLAIM_FLAG) {
         let flag = encode(&Type::String, |out| put_bytes(out, flag.as_bytes()));
         items.insert(b"flag:peer-reclaim", flag);
     }
@@ -153,7 +166,8 @@ pub(super) fn file_of(stored: &Stored) -> Vec<u8> {
 }
 
 /// Drops from the store what Weave Net has ended or changed since the way back, or weave would restore it: interfaces,
-/// names, and addresses of the bridge. Owners in `imported` whose addresses are unchanged get their earlier IDs again.
+/// names, Kubernetes objects, and addresses of the bridge. Owners in `imported` whose addresses are unchanged get their
+/// earlier IDs again.
 ///
 /// # Errors
 /// If the store or the kernel fails.
@@ -196,6 +210,9 @@ pub async fn forget_outdated(
         !owners.any(|owner| name.ends_with(&format!(" {owner}")))
     });
     outdated.extend(names.map(|name| format!("{}{name}", weave_node::names::PREFIX)));
+    // Policies and pods from before the way back would otherwise be enforced until the API server has listed them again.
+    let objects = store.load_prefixed::<serde_json::Value>(OBJECT_PREFIX)?;
+    outdated.extend(objects.keys().map(|name| format!("{OBJECT_PREFIX}{name}")));
     store.save_updates(&outdated.into_iter().map(|key| (key, None)).collect());
     let present = migration::bridge_addresses(nl, bridge).await?;
     stored.exposed.retain(|exposed| present.contains(&exposed.cidr));

@@ -4,6 +4,7 @@
 mod boltdb;
 mod export;
 pub mod names;
+pub mod placeholder;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,10 +20,12 @@ use weave_mesh::gob::{Decoder, GobError, Value};
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 
-pub use export::{Export, History, RETURNED, forget_outdated};
+pub use export::{Export, History, RETURNED, forget_outdated, is_inherited_node};
 
+/// Name of the file on a Kubernetes node.
+const KUBERNETES_FILE: &str = "weave-netdata.db";
 /// File names in the data directory on a Docker host and on a Kubernetes node.
-const FILE_NAMES: [&str; 2] = ["weavedata.db", "weave-netdata.db"];
+const FILE_NAMES: [&str; 2] = ["weavedata.db", KUBERNETES_FILE];
 /// Maximum file size, in bytes; Weave Net writes about 64 KiB.
 const MAX_FILE: u64 = 64 << 20;
 const BUCKET: &[u8] = b"top";
@@ -160,6 +163,10 @@ pub fn has_data(data_dir: &Path) -> bool {
 /// Fails if the file exists but cannot be used: starting without it would allocate addresses that are in use.
 pub fn find(data_dir: &Path, ours: PeerName) -> Result<Option<(PathBuf, Legacy)>, LegacyError> {
     for name in FILE_NAMES {
+        if name == KUBERNETES_FILE && placeholder::is_installed(data_dir) {
+            continue;
+        }
+
         let path = data_dir.join(name);
         match read(&path).and_then(|legacy| legacy.check_owner(ours)) {
             Ok(legacy) => return Ok(Some((path, legacy))),

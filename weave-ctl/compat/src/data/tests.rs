@@ -140,3 +140,22 @@ fn a_written_file_has_the_same_content() {
         assert_eq!(read.ipam.unwrap().ring, legacy.ipam.as_ref().unwrap().ring);
     }
 }
+
+#[test]
+fn the_placeholder_is_no_state_for_weave_or_weave_net() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(KUBERNETES_FILE);
+    std::fs::write(&path, FILE).unwrap();
+    assert!(!placeholder::is_installed(dir.path()));
+
+    let held_by_weave_net = File::open(&path).unwrap();
+    held_by_weave_net.lock().unwrap();
+    assert!(placeholder::is_weave_net_running(dir.path()));
+    held_by_weave_net.unlock().unwrap();
+    assert!(!placeholder::is_weave_net_running(dir.path()));
+
+    placeholder::install(dir.path()).unwrap();
+    assert!(placeholder::is_installed(dir.path()));
+    assert!(matches!(read(&path), Err(Reason::Version(3, 0))));
+    assert!(find(dir.path(), name("7a:00:00:00:00:01")).unwrap().is_none());
+}

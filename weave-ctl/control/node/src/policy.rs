@@ -60,7 +60,8 @@ use crate::{InvalidValue, Output, Reply, RequestError, RequestId, Saved, Time, U
 // Prefixes of keys in the store.
 const RECORD_PREFIX: &str = "policy:record:";
 const PORT_PREFIX: &str = "policy:port:";
-const OBJECT_PREFIX: &str = "policy:object:";
+/// Prefix of the keys under which the objects of Kubernetes are saved.
+pub const OBJECT_PREFIX: &str = "policy:object:";
 /// Key that exists while [`Policy::documents_lost`] is set.
 const LOST_KEY: &str = "policy:lost";
 

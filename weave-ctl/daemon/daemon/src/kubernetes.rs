@@ -4,6 +4,7 @@
 mod bridge;
 mod health;
 mod password;
+mod weave_net;
 
 use std::time::Duration;
 
@@ -18,11 +19,10 @@ use weave_endpoints::Endpoints;
 use weave_kube::agent::{self, RingIsLost};
 use weave_kube::api::Api;
 use weave_kube::settings::Settings;
-use weave_linux::firewall::weave_net_rules;
 use weave_linux::gateway::Use;
 use weave_mesh::crypto::Password;
+use weave_node::Input;
 use weave_node::policy::PolicyInput;
-use weave_node::{Input, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_policy::kubernetes::Update;
 use weave_reconciler::HostHandle;
@@ -68,27 +68,20 @@ pub(super) async fn run(parts: Parts) {
         .await;
         let addresses = Vec::from_iter(host.addresses(Use::Expose).iter().map(|one| one.ip().to_string()));
         let _ = set_ready.send(addresses.join(","));
+
+        let takeover = weave_net::Takeover {
+            node: &node,
+            host: &host,
+            status: &status,
+            readiness: &readiness,
+            enforces_policies: settings.policies,
+        };
+        if takeover.remove_old_rules().await.is_err() {
+            return;
+        }
+
         health::wait_joined(&api, &settings.node, &status, &readiness).await;
         readiness.send_modify(|state| *state = Ok(()));
-    };
-    let old_rules = async {
-        if readiness.subscribe().wait_for(Result::is_ok).await.is_err() {
-            return;
-        }
-        // The firewall rules of Weave Net stay until this daemon enforces the network policies.
-        if settings.policies && policy_enforced(&node).await.is_err() {
-            return;
-        }
-        let options = &host.config().options;
-        let installation = weave_net_rules::Installation {
-            docker_bridge: &options.docker_bridge,
-            port: options.port,
-            is_kubernetes: true,
-        };
-        retry("remove the rules of Weave Net", || async {
-            Ok(installation.remove_rules(host.netlink().ns()).await?)
-        })
-        .await;
     };
     let membership = async {
         let addresses = async { ready.await.unwrap_or_default() };
@@ -115,9 +108,12 @@ pub(super) async fn run(parts: Parts) {
         .map(|(current, restart)| password::follow(&api, &node, current.clone(), restart));
     let refilling = secret.is_some().then(|| password::keep_filled(&api));
     let events = health::report_events(&api, &settings.node, &status);
+    let limits = retry("limit the bandwidth of inherited pods", || {
+        weave_net::limit_inherited_pods(&api, &settings.node, &endpoints)
+    });
     tokio::join!(
         bridge,
-        old_rules,
+        limits,
         membership,
         policies,
         publishing,
@@ -125,15 +121,6 @@ pub(super) async fn run(parts: Parts) {
         OptionFuture::from(refilling),
         events
     );
-}
-
-/// Waits until the kernel enforces the policies that the API server has listed.
-async fn policy_enforced(node: &NodeHandle) -> Result<(), RequestError> {
-    let warnings = || node.policies_enforced();
-    while !(node.has_synced_policies().await? && warnings().await?.is_empty()) {
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-    Ok(())
 }
 
 /// Repeats a step until it succeeds.

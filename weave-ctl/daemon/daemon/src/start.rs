@@ -242,7 +242,7 @@ impl Resources {
                 .await?;
             let dns = listeners::start_dns(options, node)?;
             docker.listen()?;
-            if let Err(error) = saved_state::remove_legacy_rules(options).await {
+            if let Err(error) = saved_state::take_over_legacy_rules(options).await {
                 tracing::warn!(%error, "firewall rules of Weave Net remain until the next start");
             }
             anyhow::Ok(Self {

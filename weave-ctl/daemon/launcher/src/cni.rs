@@ -6,13 +6,15 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use weave_cni::directories::{CONFIG, PORTMAP, WEAVE_NET_VERSION};
-use weave_types::file::replace_durably;
+use weave_types::file::{read_json, replace_durably};
 
 use super::reset::remove;
 use super::{note, out};
 
 /// Names under which runtimes run the program.
 const PLUGINS: [&str; 2] = ["weave-net", "weave-ipam"];
+/// CNI version in weave's network configuration.
+const VERSION: &str = "1.0.0";
 /// Name of Weave Net's program, without its version.
 const OLD_PROGRAM: &str = "weave-plugin-";
 /// Network configuration of Weave Net before 2.5.
@@ -83,6 +85,25 @@ fn with_capabilities(file: &Path) -> Option<String> {
     Some(format!("{config:#}\n"))
 }
 
+/// Gives weave's network configuration the CNI version of Weave Net, whose plugin refuses later ones. Weave Net would keep
+/// the file as it is.
+pub(crate) fn downgrade(conf_dir: &Path) -> io::Result<()> {
+    let file = conf_dir.join(CONFIG);
+    let Some(mut config) = read_json::<Value>(&file) else {
+        return Ok(());
+    };
+
+    // Weave Net and its forks give the plugin a name, and weave doesn't.
+    let plugin = &config["plugins"][0];
+    let is_ours = plugin["type"] == PLUGINS[0] && plugin["name"].is_null();
+    if !is_ours || config["cniVersion"] != VERSION {
+        return Ok(());
+    }
+
+    config["cniVersion"] = WEAVE_NET_VERSION.into();
+    replace(&file, format!("{config:#}\n").as_bytes(), 0o644)
+}
+
 fn capabilities() -> Value {
     json!({"ips": true, "mac": true, "bandwidth": true, "io.kubernetes.cri.pod-annotations": true})
 }
@@ -113,7 +134,7 @@ pub fn uninstall(conf_dir: &Path, bin_dir: &Path) -> io::Result<()> {
 fn default_config() -> String {
     let hairpin = std::env::var("HAIRPIN_MODE").map_or(true, |mode| mode != "false");
     let config = json!({
-        "cniVersion": "1.0.0",
+        "cniVersion": VERSION,
         "name": "weave",
         "plugins": [
             {

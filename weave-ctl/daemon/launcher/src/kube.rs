@@ -1,11 +1,19 @@
 //! `weave kube`: entry point of the DaemonSet's container (control.md 5.6). Prepares the node, determines the options
 //! from the environment and the API server.
+//!
+//! [`migrate`] replaces Weave Net's DaemonSet from a workstation, and [`rollback`] lets Weave Net return to a node.
+
+pub mod migrate;
+pub mod rollback;
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use weave_client::presence;
+use weave_cni::directories::{BIN_DIR, CONF_DIR};
+use weave_compat::data::placeholder;
 use weave_daemon::saved_password::SavedPassword;
 use weave_kube::api::Api;
 use weave_kube::secret::Shared;
@@ -19,7 +27,7 @@ use weave_types::paths::absolute;
 
 use super::launch::DEFAULT_RANGE;
 use super::launch::range::{Standing, check_routes};
-use super::{Env, Failure, Outcome, block_on, need_root, note, reset};
+use super::{Env, Failure, Outcome, block_on, cni, need_root, note, reset};
 
 /// Kernel settings that kube-proxy's Services need, below `/proc/sys/net`. Each is set to 1 if it exists.
 const SYSCTLS: [&str; 4] = [
@@ -29,6 +37,11 @@ const SYSCTLS: [&str; 4] = [
     // Otherwise a segment outside the window reaches the pod untranslated, and the pod resets the connection.
     "netfilter/nf_conntrack_tcp_be_liberal",
 ];
+
+/// Directory below which weave's pods see the node's directories for CNI.
+const HOST_ROOT: &str = "/host";
+/// Interval between checks whether Weave Net has ended. The node has no network from then until weave runs.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// File in the data directory that exists if the password of the last run only authenticated the nodes.
 const UNENCRYPTED: &str = "pods-unencrypted";
@@ -49,6 +62,9 @@ pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, E
         env.paths.data_dir = absolute(Path::new(dir));
         words.push(format!("--data-dir={dir}"));
     }
+    wait_for_weave_net_to_end(&env.paths.data_dir);
+    install_cni_plugin()?;
+
     let names_password = |word: &String| {
         let name = word.trim_start_matches('-');
         name.starts_with("password") || name.starts_with("no-password")
@@ -64,6 +80,32 @@ pub fn prepare_launch(options: Vec<String>, env: &Env) -> Result<(Vec<String>, E
     let protection = protect(&settings, &source, start.shared, &mut env);
     words.extend([settings.flags, start.flags, protection, options, start.peers].concat());
     Ok((words, env))
+}
+
+/// Waits while Weave Net's daemon still runs, and may give out addresses. `kubectl weave migrate` starts weave's pod
+/// before the old one has ended, to keep the gap between them short.
+fn wait_for_weave_net_to_end(data_dir: &Path) {
+    if placeholder::is_weave_net_running(data_dir) {
+        note("Waiting for Weave Net to end");
+    }
+
+    while placeholder::is_weave_net_running(data_dir) {
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns the path at which weave's pod sees a directory of the node.
+pub(crate) fn on_node(directory: &str) -> PathBuf {
+    PathBuf::from(format!("{HOST_ROOT}{directory}"))
+}
+
+/// Installs the CNI plugin on the node, unless the pod has no access to the directory for it.
+fn install_cni_plugin() -> Outcome {
+    if !on_node(BIN_DIR).exists() {
+        return Ok(());
+    }
+
+    cni::install(&on_node(CONF_DIR), &on_node(BIN_DIR)).map_err(failed)
 }
 
 /// Returns the content of the Secret with which this node has last run.

@@ -179,6 +179,12 @@ pub(super) async fn remove_all(paths: &Paths, bridge: &str) {
 /// Removes unpinned BPF programs from all interfaces, the VXLAN devices, and weave's rules from IPsec and the packet
 /// filter.
 pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
+    remove_tunnels(nl, bridge).await?;
+    remove_filters_and_rules(nl, bridge).await
+}
+
+/// Removes the devices and IPsec settings by which the kernel reaches other hosts.
+pub(super) async fn remove_tunnels(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     // The VXLAN devices go first: without IPsec policies and firewall rules they would send unencrypted packets.
     weave_linux::openvswitch::devices::remove(nl).await?;
     if let Some(bridge) = nl.find_link(bridge).await? {
@@ -196,6 +202,11 @@ pub(super) async fn withdraw(nl: &Netlink, bridge: &str) -> Result<(), NetError>
         warn_on_error(xfrm.clear());
     }
     warn_on_error(weave_linux::xfrm::device::remove(nl).await);
+    Ok(())
+}
+
+/// Removes unpinned BPF programs from all interfaces, and weave's rules from the packet filter.
+pub(super) async fn remove_filters_and_rules(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
     warn_on_error(weave_linux::container_guard::remove_all(nl).await);
     for link in nl.links().await? {
         let remove = || {

@@ -15,7 +15,7 @@ use super::bridge::{self, HOST_END};
 use super::identity::Identity;
 use super::link::{Link, UNFINISHED_GROUP, check_name};
 use super::routes::{self, Route};
-use super::{Mac, NetError, Netlink, Netns, arp, ipv6, multicast, pair, underlay};
+use super::{Mac, NetError, Netlink, Netns, arp, driver, ipv6, multicast, pair, underlay};
 
 /// Prefix of the temporary name that Weave Net gave the container end. Error messages still contain that name.
 const GUEST_END: &str = "vethwepg";
@@ -195,17 +195,10 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
     };
     let addrs = &ipv6::complete(range, &request.addrs);
     if created {
-        // The host end needs no IPv6. Its address and routes would make each further interface slower to add.
-        let path = |(name, value)| (format!("net/ipv6/conf/{}/{name}", host.name), value);
-        nl.ns()
-            .sysctl([("accept_ra", "0"), ("disable_ipv6", "1")].map(path).into())
-            .await?;
-        let mut settings = [bridge::sysctls(&link.name), ipv6::settings(&link.name)].concat();
+        apply_kernel_settings(nl, host, guest, link).await?;
         if addrs.iter().any(IpNetwork::is_ipv6) {
-            settings.push(ipv6::enable_setting(&link.name));
+            guest.ns().sysctl(vec![ipv6::enable_setting(&link.name)]).await?;
         }
-        guest.ns().sysctl(settings).await?;
-        pair::limit_packet_size(guest, link).await?;
 
         bridge::set_hairpin(nl, host, request.interface.hairpin).await?;
     }
@@ -283,6 +276,44 @@ async fn configure<E: From<NetError>, F: Future<Output = Result<(), E>>>(
         nl.set(&action, host.index, LinkAttribute::Group(0)).await?;
     }
     Ok(())
+}
+
+/// Gives both ends of a pair the settings that do not depend on the container's addresses.
+async fn apply_kernel_settings(
+    nl: &Netlink,
+    host: &Link,
+    guest: &Netlink,
+    link: &Link,
+) -> Result<(), NetError> {
+    // The host end needs no IPv6. Its address and routes would make each further interface slower to add.
+    let directory = format!("net/ipv6/conf/{}", host.name);
+    let of_host = vec![
+        (format!("{directory}/accept_ra"), "0"),
+        (format!("{directory}/disable_ipv6"), "1"),
+    ];
+    nl.ns().sysctl(of_host).await?;
+
+    let of_guest = [bridge::sysctls(&link.name), ipv6::settings(&link.name)].concat();
+    guest.ns().sysctl(of_guest).await?;
+
+    pair::limit_packet_size(guest, link).await
+}
+
+/// Gives a pair that Weave Net has made the settings of a new one. `ns` is the network namespace of its container.
+///
+/// # Errors
+/// [`NetError::NotAttached`] if the container doesn't have its end. Also fails if the kernel refuses a setting.
+pub async fn update_inherited_pair(nl: &Netlink, port: &Link, ns: &Netns) -> Result<(), NetError> {
+    let guest = Netlink::open(ns).await?;
+    let found = Pair::find(nl, &guest, &port.name).await?;
+    let pair = found.ok_or(NetError::NotAttached)?;
+
+    apply_kernel_settings(nl, &pair.host, &guest, &pair.guest).await?;
+
+    // Weave Net turns the offload off unless it has Open vSwitch, which makes the container several times slower.
+    let name = pair.guest.name;
+    let enabled = ns.run(move || driver::set_checksum_offload(&name, true)).await?;
+    enabled.map_err(|error| NetError::kernel(format!("turn on checksum offload behind {}", port.name), error))
 }
 
 /// Waits until the kernel has completed a change of a new interface, or for [`PORT_TIMEOUT`].

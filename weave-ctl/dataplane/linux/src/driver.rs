@@ -33,12 +33,12 @@ pub fn driver(interface: &str) -> Option<String> {
         .filter(|name| !name.is_empty())
 }
 
-/// Disables checksum offload, so that the kernel completes checksums and segments GSO packets before it passes frames
-/// to the interface. A program that captures frames at the other end of a veth pair needs this.
-pub(super) fn disable_checksum_offload(interface: &str) -> io::Result<()> {
+/// Turns checksum offload on or off. Without it, the kernel completes checksums and segments GSO packets before it passes
+/// frames to the interface. That is slow, but a program that captures frames at the other end of a veth pair needs it.
+pub(super) fn set_checksum_offload(interface: &str, is_on: bool) -> io::Result<()> {
     let mut setting = Setting {
         cmd: ETHTOOL_STXCSUM,
-        data: 0,
+        data: is_on.into(),
     };
     // SAFETY: `Setting` is the structure of this command.
     unsafe { ethtool(interface, &mut setting) }
@@ -102,7 +102,11 @@ mod tests {
             setting.data
         };
         assert_eq!(nl.ns().run(tx_offload).await.unwrap(), 1);
-        let set = nl.ns().run(|| disable_checksum_offload("pair0")).await.unwrap();
+        let set = nl
+            .ns()
+            .run(|| set_checksum_offload("pair0", false))
+            .await
+            .unwrap();
         assert!(set.is_ok(), "{set:?}");
         assert_eq!(nl.ns().run(tx_offload).await.unwrap(), 0);
     }

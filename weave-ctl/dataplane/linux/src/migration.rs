@@ -16,7 +16,7 @@ use super::{NetError, Netlink, bridge, driver};
 
 /// Bridge end of the veth pair through which Weave Net receives frames. While Weave Net does not run, frames to
 /// addresses that the bridge has learnt on this port are lost.
-const CAPTURE: &str = "vethwe-bridge";
+pub const CAPTURE: &str = "vethwe-bridge";
 /// Far end of that pair if Weave Net captures the frames itself.
 const PCAP_END: &str = "vethwe-pcap";
 /// Far end of that pair if it is a port of the datapath.
@@ -52,6 +52,9 @@ pub async fn from_weave_net(nl: &Netlink, bridge: &Link) -> Result<Vec<&'static 
     for port in ports.filter(|port| is_port(&port.name) && port.mtu < MIN_PORT_MTU) {
         set_max_mtu(nl, &port).await?;
     }
+    // A bridge whose MTU nobody has changed follows that of its ports.
+    nl.set_mtu(&nl.link(&bridge.name).await?, bridge.mtu).await?;
+
     let flush = LinkMessageBuilder::<LinkBridge>::new_with_info_kind(InfoKind::Bridge)
         .index(bridge.index)
         .fdb_flush()
@@ -158,9 +161,32 @@ pub async fn to_weave_net(nl: &Netlink, bridge: &str, no_fastdp: bool) -> Result
     for end in [&capture, &nl.link(PCAP_END).await?] {
         nl.set_mtu(end, bridge::MAX_MTU).await?;
     }
-    let disabled = nl.ns().run(|| driver::disable_checksum_offload(CAPTURE)).await?;
+    let disabled = nl
+        .ns()
+        .run(|| driver::set_checksum_offload(CAPTURE, false))
+        .await?;
     disabled.map_err(|e| NetError::kernel(format!("set up {CAPTURE}"), e))?;
     Ok(WeaveNetMode::SleeveOnly)
+}
+
+/// Creates [`CAPTURE`] if [`to_weave_net`] has left that to Weave Net, so that it can get a filter before it carries
+/// traffic. Weave Net uses an existing pair.
+///
+/// # Errors
+/// If the bridge is missing, or the kernel refuses to create the pair.
+pub async fn ensure_capture_port(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
+    if nl.find_link(CAPTURE).await?.is_none() {
+        let pair = LinkMessageBuilder::<LinkVeth>::new(CAPTURE, DATAPATH_PORT).build();
+        nl.create_link(&format!("create {CAPTURE}"), pair).await?;
+    }
+
+    if let Some(datapath_port) = nl.find_link(DATAPATH_PORT).await? {
+        let mtu = nl.link(bridge).await?.mtu;
+        nl.set_mtu(&datapath_port, mtu).await?;
+        nl.set_mtu(&nl.link(CAPTURE).await?, mtu).await?;
+    }
+
+    Ok(())
 }
 
 #[cfg(test)]

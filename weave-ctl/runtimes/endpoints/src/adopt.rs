@@ -2,12 +2,16 @@
 //!
 //! The kernel tells the namespace behind a port, and the allocator the owner of its addresses.
 
+use std::net::IpAddr;
+
 use futures_util::future::join_all;
-use weave_linux::bridge::is_port;
+use weave_linux::bandwidth::{self, Limits};
+use weave_linux::bridge::{HOST_END, is_port};
+use weave_linux::identity::Identity;
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
 use weave_linux::routes::{self, Route};
-use weave_linux::{NetError, Netns, container, namespaces, plugin_pair, ps};
+use weave_linux::{NetError, Netns, attach, container, namespaces, plugin_pair, ps};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::sources::Sources;
@@ -38,8 +42,9 @@ impl Endpoints {
                     state.identify(port, container.as_ref(), &owners).await?
                 }
             };
-            self.adopt_record(record.ok_or(NetError::NotAttached)?, port)
-                .await
+            let record = record.ok_or(NetError::NotAttached)?;
+            let port = state.update_inherited_port(&record, port).await?;
+            self.adopt_record(record, &port).await
         });
         for (port, adopted) in ports.iter().zip(join_all(adopted).await) {
             if let Err(error) = adopted {
@@ -97,6 +102,29 @@ impl Endpoints {
         Ok(())
     }
 
+    /// Gives bandwidth limits to the container at `address`, if Weave Net has attached it and it has none.
+    ///
+    /// # Errors
+    /// If the kernel refuses, or the daemon stops.
+    pub async fn limit_inherited(&self, address: IpAddr, limits: Limits) -> Result<(), Error> {
+        let has_address = |record: &Record| record.addresses.iter().any(|own| own.cidr.ip() == address);
+
+        for found in self.records(has_address).await {
+            let slot = self.lock(found.key()).await;
+            let (Some(mut record), Some(port)) = (slot.record(), slot.port().await?) else {
+                continue;
+            };
+
+            if record.runtime == Runtime::Unknown && !record.limits().is_set() {
+                record.container.limits = Some(limits);
+                bandwidth::set(&self.0.nl, &port, limits).await?;
+                slot.store(Some(record)).await?;
+            }
+        }
+
+        Ok(())
+    }
+
     /// Handles the list of all of Docker's containers, running or not: forgets those that were removed, and ends the
     /// wait of other runtimes' containers for Docker's labels.
     pub async fn docker_has(&self, ids: &[String]) {
@@ -132,6 +160,32 @@ impl Endpoints {
 }
 
 impl State {
+    /// Makes a port that Weave Net has created for a pod like a new one, and returns its new state.
+    ///
+    /// Above all, the port gets its [`Identity`]. By that the BPF programs check the pod's source addresses, and recognise
+    /// its packets after kube-proxy has translated them. Outside Kubernetes a port stays as it is, because Weave Net's
+    /// containers may be routers, and nothing tells which.
+    async fn update_inherited_port(&self, record: &Record, port: &Link) -> Result<Link, NetError> {
+        let is_inherited_pod = self.settings.is_kubernetes && identity(port).is_none();
+        let Some(mac) = record.interface.mac.filter(|_| is_inherited_pod) else {
+            return Ok(port.clone());
+        };
+
+        if let Some(namespace) = &record.container.namespace
+            && let Some(ns) = namespace.open().await
+            && let Err(error) = attach::update_inherited_pair(&self.nl, port, &ns).await
+        {
+            tracing::warn!(%error, port = %port.name, "a pod keeps the slower settings of Weave Net");
+        }
+
+        // The identity comes last, because a port that has one is not updated again after a crash.
+        let addresses = self.complete(&record.networks());
+        let identity = Identity::new(mac, addresses.iter().map(IpNetwork::ip));
+        identity.write(&self.nl, port.index).await?;
+
+        self.nl.link(&port.name).await
+    }
+
     /// Makes the record of a port; `None` if neither its container nor an owner of its addresses is known.
     async fn identify(
         &self,
@@ -156,10 +210,17 @@ impl State {
         record.runtime = Runtime::Unknown;
         let own = Vec::from_iter(ipv4(&record.networks()).map(|cidr| cidr.addr));
         let has_any = |owned: &[Cidr]| owned.iter().any(|cidr| own.contains(&cidr.addr));
-        if let Some((owner, owned)) = owners.iter().find(|(_, owned)| has_any(owned)) {
+        // A container may have added a neighbour's address to its own, so the name of its port decides between two owners.
+        let candidates = owners.iter().filter(|(_, owned)| has_any(owned));
+        let port_id = port.name.trim_start_matches(HOST_END);
+        if let Some((owner, owned)) = candidates.min_by_key(|(owner, _)| !owner.starts_with(port_id)) {
             record.owner.clone_from(owner);
             for address in &mut record.addresses {
                 address.allocated = owned.iter().any(|cidr| cidr.ip() == address.cidr.ip());
+            }
+            // Network policy takes an address for its pod, so a pod must not keep those that it has given itself.
+            if self.settings.is_kubernetes && identity(port).is_none() {
+                record.addresses.retain(|address| address.allocated);
             }
         }
         if let ["cni", _, id, _] = record.owner.split(':').collect::<Vec<_>>()[..] {

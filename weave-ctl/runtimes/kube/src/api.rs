@@ -4,16 +4,20 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use futures_util::stream::{BoxStream, StreamExt as _};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{GetParams, ListParams, Patch, PatchParams, PostParams};
 use kube::core::Request;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use weave_node::NodeIdentity;
 use weave_policy::kubernetes::BRIDGE_ANNOTATION;
 
 use crate::nodes::{IDENTITY_ANNOTATION, WEAVE_IS_UP};
+use crate::objects::{NetworkPolicy, ObjectList, Pod};
 use crate::peer_list::{CONFIG_MAP, PeerList};
+use crate::watch::Resource;
 
 /// Time limit for one request.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -21,6 +25,10 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_SIZE: u32 = 500;
 /// Path of all nodes.
 pub(crate) const NODES: &str = "/api/v1/nodes";
+/// Path of the pods of all namespaces.
+pub(crate) const PODS: &str = "/api/v1/pods";
+/// Path of the NetworkPolicies of all namespaces.
+pub(crate) const NETWORK_POLICIES: &str = "/apis/networking.k8s.io/v1/networkpolicies";
 /// HTTP status for a request that the service account may not make.
 pub(crate) const FORBIDDEN: u16 = 403;
 /// HTTP status for an unknown object or kind.
@@ -133,7 +141,7 @@ impl Api {
             let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
             conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
         };
-        let pods = Request::new(format!("/api/v1/namespaces/{}/pods", self.0.default_namespace()));
+        let pods = Request::new(self.own_pods());
         let request = pods.list(&ListParams::default().labels("name=weave-net"))?;
         let pods = with_timeout(self.0.request(request)).await?;
         let pods = pods["items"].as_array().into_iter().flatten();
@@ -189,6 +197,56 @@ impl Api {
         self.patch_node(node, patch).await
     }
 
+    /// Removes the peer name and key from the node's annotations. The other nodes then admit it by its address, as they do
+    /// with Weave Net.
+    ///
+    /// # Errors
+    /// If the API server does not answer, or refuses.
+    pub async fn remove_identity(&self, node: &str) -> Result<()> {
+        let patch = json!({"metadata": {"annotations": {IDENTITY_ANNOTATION: null}}});
+        self.patch_node(node, patch).await
+    }
+
+    /// Returns the pods of a node, in all namespaces.
+    ///
+    /// # Errors
+    /// If the API server does not answer, or refuses.
+    pub async fn pods_on(&self, node: &str) -> Result<Vec<Pod>> {
+        self.list_typed(PODS, &on_node(node)).await
+    }
+
+    /// Returns the NetworkPolicies of all namespaces.
+    ///
+    /// # Errors
+    /// If the API server does not answer, or refuses.
+    pub async fn network_policies(&self) -> Result<Vec<NetworkPolicy>> {
+        self.list_typed(NETWORK_POLICIES, "").await
+    }
+
+    /// Returns a stream that yields at first, and whenever a pod of weave's namespace changes on this node.
+    #[must_use]
+    pub fn watch_own_pods(&self, node: &str) -> BoxStream<'static, ()> {
+        let changes = self.watch(Resource {
+            fields: on_node(node),
+            ..Resource::at(&self.own_pods())
+        });
+
+        changes.map(drop).boxed()
+    }
+
+    /// Returns the path of the pods in the namespace of this pod.
+    fn own_pods(&self) -> String {
+        format!("/api/v1/namespaces/{}/pods", self.0.default_namespace())
+    }
+
+    /// As [`Self::list`], for short lists of which all fields are needed.
+    async fn list_typed<T: DeserializeOwned>(&self, path: &str, fields: &str) -> Result<Vec<T>> {
+        let request = Request::new(path).list(&ListParams::default().fields(fields))?;
+        let response = with_timeout(self.0.request(request)).await?;
+
+        Ok(serde_json::from_value::<ObjectList<T>>(response)?.items)
+    }
+
     /// Changes the status or the annotations of a node.
     async fn patch_node(&self, node: &str, patch: Value) -> Result<()> {
         let patch = Patch::Strategic(patch);
@@ -196,6 +254,11 @@ impl Api {
             Request::new(NODES).patch_subresource("status", node, &PatchParams::default(), &patch)?;
         with_timeout(self.0.request(request)).await.map(drop)
     }
+}
+
+/// Returns the field selector for the pods of a node.
+fn on_node(node: &str) -> String {
+    format!("spec.nodeName={node}")
 }
 
 async fn with_timeout(response: impl Future<Output = kube::Result<Value>>) -> Result<Value> {

@@ -2,7 +2,7 @@
 //!
 //! [`settings`] reads the variables of the DaemonSet. [`startup`] decides how the daemon of a node starts, and
 //! [`agent`] runs beside the daemon. [`policy`] follows the objects that network policy needs. [`secret`] has the password.
-//! All use the connection of [`api`].
+//! All use the connection of [`api`]. [`objects`] has the types for a migration from Weave Net, and back.
 //!
 //! # Services
 //!
@@ -25,6 +25,7 @@
 pub mod agent;
 pub mod api;
 mod nodes;
+pub mod objects;
 mod peer_list;
 pub mod policy;
 pub mod secret;

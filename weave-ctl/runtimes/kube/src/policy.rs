@@ -3,7 +3,7 @@
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use weave_policy::kubernetes::{Change, Kind};
 
-use crate::api::{Api, NODES};
+use crate::api::{Api, NETWORK_POLICIES, NODES, PODS};
 use crate::watch::Resource;
 
 /// Returns the changes to objects of all kinds. Each kind begins with a complete list, and the stream never ends.
@@ -17,9 +17,9 @@ fn resource(kind: Kind) -> Resource {
     match kind {
         Kind::Namespace => Resource::at("/api/v1/namespaces"),
         Kind::Node => Resource::at(NODES),
-        Kind::Pod => Resource::at("/api/v1/pods"),
+        Kind::Pod => Resource::at(PODS),
         Kind::Service => Resource::at("/api/v1/services"),
-        Kind::NetworkPolicy => Resource::at("/apis/networking.k8s.io/v1/networkpolicies"),
+        Kind::NetworkPolicy => Resource::at(NETWORK_POLICIES),
         Kind::ClusterNetworkPolicy => Resource {
             optional: true,
             ..Resource::at("/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolicies")

@@ -54,6 +54,12 @@ impl Shared {
         })
     }
 
+    /// Sets weave's two keys in a Secret. kops and Kubespray keep Weave Net's password in the same Secret, under other keys.
+    fn write(&self, object: &mut Value) {
+        object["data"]["password"] = json!(ByteString(self.password.as_bytes().to_vec()));
+        object["data"]["encrypt"] = json!(ByteString(self.encrypts.to_string().into_bytes()));
+    }
+
     /// Returns a random password of 256 bits, which only authenticates.
     pub(crate) fn generate() -> Self {
         let digits = weave_mesh::secrets::fresh::<32>().map(|byte| format!("{byte:02x}"));
@@ -85,10 +91,8 @@ impl Api {
         let Some(new) = update(found.as_ref()).filter(|new| found.as_ref() != Some(new)) else {
             return Ok(Found::read(&object));
         };
-        object["data"] = json!({
-            "password": ByteString(new.password.as_bytes().to_vec()),
-            "encrypt": ByteString(new.encrypts.to_string().into_bytes()),
-        });
+
+        new.write(&mut object);
         self.put(&self.secrets(), &object).await?;
         Ok(Found::Filled(new))
     }
@@ -108,5 +112,24 @@ impl Api {
             Change::Delete(_) => Found::Missing,
         };
         changes.map(state).boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_of_other_programs_stay() {
+        let shared = Shared::generate();
+
+        let mut of_kops = json!({"data": {"network-password": "c2VjcmV0"}});
+        shared.write(&mut of_kops);
+        assert_eq!(of_kops["data"]["network-password"], "c2VjcmV0");
+        assert_eq!(Shared::read(&of_kops).as_ref(), Some(&shared));
+
+        let mut empty = json!({});
+        shared.write(&mut empty);
+        assert_eq!(Shared::read(&empty), Some(shared));
     }
 }

@@ -48,7 +48,8 @@ impl Settings {
         let set = |name: &str| lookup(name).filter(|value| !value.trim().is_empty());
         let split_args = |name: &str| Some(set(name)?.split_whitespace().map(str::to_owned).collect());
         let switch = |name: &str| set(name).map(|value| !["0", "false"].contains(&value.trim()));
-        let is_on = |name: &str| switch(name).unwrap_or(true);
+        // Weave Net turns these off only with `0`. A cluster that has `EXPECT_NPC=false` therefore enforces its policies.
+        let is_on = |name: &str| lookup(name).is_none_or(|value| value != "0");
         let node = set("HOSTNAME").context("set the variable HOSTNAME to the name of this node")?;
         let policies = is_on("EXPECT_NPC");
         let mut flags: Vec<String> = split_args("EXTRA_ARGS").unwrap_or_default();
@@ -129,5 +130,6 @@ pub(crate) mod tests {
             (true, None, None)
         );
         assert!(Settings::from_lookup(|_| None).is_err());
+        assert!(settings(&[("EXPECT_NPC", "false")]).policies);
     }
 }

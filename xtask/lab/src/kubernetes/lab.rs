@@ -19,6 +19,9 @@ pub enum Task {
         /// Number of nodes
         #[arg(default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=20))]
         nodes: u8,
+        /// Install no pod network, to try another way of installing one
+        #[arg(long)]
+        no_network: bool,
         #[arg(long, hide = true)]
         built: bool,
     },
@@ -36,20 +39,30 @@ pub enum Task {
 /// Runs a task.
 pub fn run(task: Task) -> Result<()> {
     match task {
-        Task::Up { nodes, built } => up(nodes, built),
+        Task::Up {
+            nodes,
+            no_network,
+            built,
+        } => up(nodes, no_network, built),
         Task::Kubectl { args } => kubectl(&args),
         Task::Down => lab::run(lab::Task::Down),
     }
 }
 
-fn up(nodes: u8, built: bool) -> Result<()> {
+fn up(nodes: u8, no_network: bool, built: bool) -> Result<()> {
     if !built {
         setup_kubernetes::run(None)?;
     }
     let Some(lab) = lab::create(Plan::mesh(nodes), built)? else {
         return Ok(());
     };
-    let cluster = super::start(&lab, &programs()?)?;
+
+    let cluster = if no_network {
+        Cluster::start(&lab, &programs()?)?
+    } else {
+        super::start(&lab, &programs()?)?
+    };
+
     println!(
         "\n  kubeconfig: {} (for `cargo xtask lab exec h1 PROGRAM`)",
         cluster.kubeconfig().display()

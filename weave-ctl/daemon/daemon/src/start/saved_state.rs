@@ -5,10 +5,11 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::SystemTime;
 
-use anyhow::bail;
-use weave_compat::data::{self as legacy, RETURNED};
+use anyhow::{Context as _, bail};
+use weave_compat::data::{self as legacy, RETURNED, placeholder};
 use weave_ipam::allocator::Changes;
 use weave_linux::firewall::weave_net_rules::{self, Installation};
+use weave_linux::firewall::weave_npc;
 use weave_linux::gateway::Use;
 use weave_linux::link::Link;
 use weave_linux::{NetError, Netlink, expose};
@@ -128,6 +129,9 @@ impl SavedState {
         }
 
         store.save_updates(&[identity.update()].into());
+        if options.kubernetes.is_some() {
+            lock_out_weave_net(store, data_dir)?;
+        }
 
         let short_id = identity.short_id().unwrap_or_default();
         Ok(Self {
@@ -136,6 +140,20 @@ impl SavedState {
             stored,
         })
     }
+}
+
+/// Keeps Weave Net from starting on this Kubernetes node with data that weave is about to make outdated.
+fn lock_out_weave_net(store: &Store, data_dir: &Path) -> anyhow::Result<()> {
+    if placeholder::is_installed(data_dir) {
+        return Ok(());
+    }
+
+    // The file is the only copy of the node's addresses until the store has reached the disk.
+    if let Some(why) = store.recover() {
+        bail!("cannot save the addresses of this node: {why}");
+    }
+
+    placeholder::install(data_dir).with_context(|| format!("cannot write to {}", data_dir.display()))
 }
 
 /// Checks options against the saved state before anything else is changed. A store that cannot be read is left to the daemon.
@@ -244,17 +262,22 @@ async fn import_legacy(
 }
 
 /// Removes Weave Net's firewall rules from a migrated host, once weave's are in place. A Kubernetes node keeps them until it
-/// enforces its policies.
-pub(super) async fn remove_legacy_rules(options: &LaunchOptions) -> Result<(), NetError> {
-    if options.kubernetes.is_some() || !legacy::has_data(&options.paths.data_dir) {
+/// enforces its policies, and only adapts them to weave's devices.
+pub(super) async fn take_over_legacy_rules(options: &LaunchOptions) -> Result<(), NetError> {
+    let nl = Netlink::current().await?;
+    if options.kubernetes.is_some() {
+        return weave_npc::admit_overlay(nl.ns()).await;
+    }
+    if !legacy::has_data(&options.paths.data_dir) {
         return Ok(());
     }
+
     let installation = Installation {
         docker_bridge: &options.config.docker_bridge,
         port: options.config.port,
         is_kubernetes: false,
     };
-    installation.remove_rules(Netlink::current().await?.ns()).await
+    installation.remove_rules(nl.ns()).await
 }
 
 /// Removes the bridge's addresses whose purpose was lost with both the data and the firewall rules. They would otherwise

@@ -265,7 +265,7 @@ impl WeaveNet {
     }
 }
 
-fn parse(words: &[String]) -> Result<LaunchArgs, Failure> {
+pub(crate) fn parse(words: &[String]) -> Result<LaunchArgs, Failure> {
     let command = LaunchArgs::augment_args(clap::Command::new("launch").no_binary_name(true));
     let matches = command.try_get_matches_from(normalised(words));
     let args = matches.and_then(|matches| LaunchArgs::from_arg_matches(&matches));

@@ -24,6 +24,7 @@ pub(super) use entry::wait_for_other_commands;
 pub use entry::{StartArgs, check_invitations, init, join};
 pub use flags::{Flags, LaunchArgs, flag_error, normalised};
 pub use migrate::Migration;
+pub(super) use migrate::parse as parse_weave_net_options;
 pub(super) use options::checked;
 pub(super) use weave_config::DEFAULT_RANGE;
 

@@ -212,7 +212,7 @@ impl<'a> Ruleset<'a> {
         let mut found: BTreeMap<(Name<'_>, &str), Vec<Packet<'_>>> = BTreeMap::new();
         for packet in packets(traffic, routes) {
             for BaseChain { name, hook, drops } in &self.hooks {
-                if *hook != packet.hook || !packet.is_seen_by(name[0]) {
+                if *hook != packet.hook || !packet.is_seen_by(name[0]) || self.has_weave_npc(*name) {
                     continue;
                 }
                 let verdict = self.verdict(*name, &packet, MAX_DEPTH);
@@ -235,6 +235,12 @@ impl<'a> Ruleset<'a> {
                 routed: packets.iter().any(Packet::is_routed),
             });
         chains.collect()
+    }
+
+    /// Returns whether the table of a chain still enforces Kubernetes' policies for Weave Net. It drops packets on purpose
+    /// until weave takes over, and a remedy would open the policies.
+    fn has_weave_npc(&self, [family, table, _]: Name<'a>) -> bool {
+        self.rules.contains_key(&[family, table, "WEAVE-NPC"])
     }
 
     /// Returns the commands that assign bridges to a firewalld zone that accepts the packets. For the weave bridge,

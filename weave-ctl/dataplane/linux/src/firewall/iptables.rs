@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use super::{Traffic, nft};
+use super::{Traffic, nft, weave_net_rules};
 use crate::gateway::Use;
 use crate::{NetError, Netns};
 
@@ -318,15 +318,24 @@ impl Rules {
         JUMPS.into_iter().filter_map(jump).collect()
     }
 
-    /// Returns the rule number for a jump from a built-in chain. It takes the place of Weave Net's rules, so that those before
-    /// them still hold. Otherwise it is first, but after these jumps at the top: Docker's to the administrator's rules, and
-    /// those of kube-proxy, which refuse connections to Services without pods.
+    /// Returns the rule number for a jump from a built-in chain.
+    ///
+    /// The jump takes the place of Weave Net's rules, so that the rules before them still hold. On a Kubernetes node it
+    /// comes after the rules of `weave-npc`, which enforce the network policies until weave does. Otherwise it is first,
+    /// except for the rules at the top that [`goes_first`] selects.
     fn position(&self, chain: &str) -> usize {
         let start = format!("-A {chain} ");
-        let rules = self.0.lines().filter(|line| line.starts_with(&start));
-        let inherited = rules.clone().position(|rule| rule == WEAVE_NET_RULE);
-        let goes_first = |rule: &&str| rule.contains(" -j KUBE-") || rule.ends_with(" -j DOCKER-USER");
-        1 + inherited.unwrap_or_else(|| rules.take_while(goes_first).count())
+        let rules: Vec<&str> = self.0.lines().filter(|line| line.starts_with(&start)).collect();
+
+        if let Some(index) = rules.iter().position(|rule| *rule == WEAVE_NET_RULE) {
+            return index + 1;
+        }
+
+        let last_of_npc = rules.iter().rposition(|rule| rule.contains(" -j WEAVE-NPC"));
+        let up_to_npc = last_of_npc.map_or(0, |index| index + 1);
+        let skipped = rules.iter().skip(up_to_npc).take_while(|rule| goes_first(rule));
+
+        up_to_npc + skipped.count() + 1
     }
 
     /// Returns the rules in the chains of weave.
@@ -344,6 +353,12 @@ impl Rules {
         let chains: Vec<&str> = CHAINS.into_iter().filter(is_defined).collect();
         removal_script("filter", &self.0, &chains, &[])
     }
+}
+
+/// Returns whether a rule has to stay ahead of weave's: Docker's jump to the administrator's rules, those of kube-proxy,
+/// which refuse connections to Services without pods, and those with which Weave Net ends its list.
+fn goes_first(rule: &str) -> bool {
+    rule.contains(" -j KUBE-") || rule.ends_with(" -j DOCKER-USER") || weave_net_rules::is_fixed_rule(rule)
 }
 
 /// Returns input for `iptables-restore` that removes `chains`, all jumps to them, and the rules `others` from a table
@@ -516,5 +531,20 @@ mod tests {
         let own = "-A FORWARD -i eth0 -j DROP";
         assert_eq!(Rules(format!("{own}\n{WEAVE_NET_RULE}\n")).position("FORWARD"), 2);
         assert_eq!(Rules(format!("{WEAVE_NET_RULE}\n{own}\n")).position("FORWARD"), 1);
+    }
+
+    #[test]
+    fn the_rules_of_the_policy_controller_and_of_kube_proxy_come_first() {
+        let rules = "\
+-A FORWARD -j DOCKER-FORWARD
+-A FORWARD -i weave -j WEAVE-NPC-EGRESS
+-A FORWARD -o weave -j WEAVE-NPC
+-A FORWARD -o weave -m state --state NEW -j NFLOG --nflog-group 86
+-A FORWARD -o weave -j DROP
+-A FORWARD -i weave ! -o weave -j ACCEPT
+-A FORWARD -m conntrack --ctstate NEW -j KUBE-SERVICES
+-A FORWARD -j REJECT
+";
+        assert_eq!(Rules(rules.to_owned()).position("FORWARD"), 8);
     }
 }

@@ -18,6 +18,7 @@ pub mod policy_table;
 pub mod refused;
 pub mod subscription;
 pub mod weave_net_rules;
+pub mod weave_npc;
 
 use std::collections::BTreeSet;
 

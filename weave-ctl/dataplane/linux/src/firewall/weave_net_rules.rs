@@ -1,5 +1,8 @@
 //! Removal of the iptables rules and ipsets that Weave Net and its policy controller leave behind (control.md 5.6). Nobody
 //! updates them any more, so they would block new pods, hide the addresses of clients, and outlast `hide` and `reset`.
+//!
+//! On a Kubernetes node the rules of the policy controller stay in force until weave enforces the policies: see
+//! [`super::weave_npc`].
 
 use weave_types::address::IpNetwork;
 
@@ -9,7 +12,7 @@ use crate::expose::network_of;
 use crate::{NetError, Netns};
 
 /// Programs that list and change rules, for each back end. Listing all tables creates none.
-const PROGRAMS: [(&str, &str); 2] = [
+pub(super) const PROGRAMS: [(&str, &str); 2] = [
     ("iptables-nft-save", "iptables-nft-restore"),
     ("iptables-legacy-save", "iptables-legacy-restore"),
 ];
@@ -38,10 +41,16 @@ pub struct Installation<'a> {
 }
 
 /// Lists all tables. A missing program, or a kernel without the back end, means that there are none.
-async fn list(ns: &Netns, program: &'static str) -> String {
+pub(super) async fn list(ns: &Netns, program: &'static str) -> String {
     run_program(ns, program, &[], String::new())
         .await
         .unwrap_or_default()
+}
+
+/// Returns whether a line of `iptables -S` is one of the rules that Weave Net adds in the same way on every host.
+pub(super) fn is_fixed_rule(line: &str) -> bool {
+    let rule = line.trim_start_matches("-A ");
+    FIXED_RULES.contains(&rule) || DENY_RULES.contains(&rule)
 }
 
 /// Returns whether the rules show that Weave Net has exposed an address with `--without-masquerade`.

@@ -1,0 +1,51 @@
+//! Weave Net's state file on a Kubernetes node while weave runs there (control.md 5.6).
+//!
+//! One `kubectl rollout undo` starts Weave Net on every node. With its old file it would give out the addresses of newer
+//! pods again, and without a file those of all pods. So weave replaces the file by a placeholder in a format that Weave Net
+//! refuses before it changes anything. Only [`super::Export`] makes the file usable again.
+
+use std::collections::BTreeMap;
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use weave_types::file::replace_private;
+
+use super::{BUCKET, KUBERNETES_FILE, boltdb, bytes};
+
+/// Format version of the placeholder. Weave Net ends with `mismatched version 0300`.
+const VERSION: [u8; 2] = [3, 0];
+
+fn path(data_dir: &Path) -> PathBuf {
+    data_dir.join(KUBERNETES_FILE)
+}
+
+/// Returns the content of the placeholder.
+fn content() -> Vec<u8> {
+    let items = BTreeMap::from([(&b"version"[..], VERSION.to_vec())]);
+    boltdb::write(BUCKET, &items)
+}
+
+/// Replaces the state file by the placeholder, or creates that. The caller must have saved what it needs of the file.
+///
+/// # Errors
+/// If the file cannot be written; the old one then remains.
+pub fn install(data_dir: &Path) -> io::Result<()> {
+    replace_private(&path(data_dir), &content())
+}
+
+/// Returns whether the placeholder keeps Weave Net from starting.
+#[must_use]
+pub fn is_installed(data_dir: &Path) -> bool {
+    bytes(&path(data_dir)).is_ok_and(|file| file == content())
+}
+
+/// Returns whether Weave Net's daemon still runs. It locks its state file for as long as it does.
+#[must_use]
+pub fn is_weave_net_running(data_dir: &Path) -> bool {
+    let Ok(file) = File::open(path(data_dir)) else {
+        return false;
+    };
+
+    matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
+}

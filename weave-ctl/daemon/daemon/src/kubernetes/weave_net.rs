@@ -1,0 +1,98 @@
+//! Takes over the firewall rules and the pods that Weave Net has left on a Kubernetes node.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use tokio::sync::watch;
+use weave_api::http::Readiness;
+use weave_compat::http::Status;
+use weave_endpoints::{Endpoints, Runtime};
+use weave_kube::api::Api;
+use weave_linux::firewall::weave_net_rules::Installation;
+use weave_linux::firewall::weave_npc::NpcRules;
+use weave_node::{Detail, RequestError};
+use weave_node_handle::NodeHandle;
+use weave_reconciler::HostHandle;
+
+use super::retry;
+
+/// Interval between checks whether weave enforces the policies.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Applies the bandwidth annotations of the pods that Weave Net has attached on `node`. New pods get theirs through CNI.
+///
+/// # Errors
+/// If the API server doesn't answer, or the kernel refuses a limit.
+pub(super) async fn limit_inherited_pods(api: &Api, node: &str, endpoints: &Endpoints) -> Result<()> {
+    let inherited = endpoints
+        .records(|record| record.runtime == Runtime::Unknown)
+        .await;
+    if inherited.is_empty() {
+        return Ok(());
+    }
+
+    for pod in api.pods_on(node).await? {
+        let limits = pod.bandwidth_limits();
+        if let Some(address) = pod.address().filter(|_| limits.is_set()) {
+            endpoints.limit_inherited(address, limits).await?;
+        }
+    }
+
+    Ok(())
+}
+
+/// The parts of the daemon that take over network policy from `weave-npc`, without a moment in which none applies.
+pub(super) struct Takeover<'a> {
+    pub(super) node: &'a NodeHandle,
+    pub(super) host: &'a HostHandle,
+    pub(super) status: &'a Status,
+    pub(super) readiness: &'a watch::Sender<Readiness>,
+    /// Whether weave has to enforce policies at all (`EXPECT_NPC`).
+    pub(super) enforces_policies: bool,
+}
+
+impl Takeover<'_> {
+    /// Removes Weave Net's rules, if there are any, as soon as weave's are in force. Until then the node is not ready,
+    /// which stops a rollout.
+    ///
+    /// # Errors
+    /// If the daemon stops.
+    pub(super) async fn remove_old_rules(&self) -> Result<(), RequestError> {
+        let ns = self.host.netlink().ns();
+
+        if self.enforces_policies && NpcRules::read(ns).await.are_active() {
+            while let Some(why) = self.obstacle().await? {
+                let text = format!("the last rules of weave-npc are still in force, because {why}");
+                self.readiness.send_modify(|state| *state = Err(text));
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+
+        let options = &self.host.config().options;
+        let installation = Installation {
+            docker_bridge: &options.docker_bridge,
+            port: options.port,
+            is_kubernetes: true,
+        };
+        retry("remove the rules of Weave Net", || async {
+            Ok(installation.remove_rules(ns).await?)
+        })
+        .await;
+
+        Ok(())
+    }
+
+    /// Returns the reason why the kernel doesn't enforce the current policies yet.
+    async fn obstacle(&self) -> Result<Option<String>, RequestError> {
+        if !self.node.has_synced_policies().await? {
+            return Ok(Some("the API server has not listed the policies yet".to_owned()));
+        }
+
+        // The warnings are ignored, because they are also about other nodes. The report has this node's own result.
+        self.node.policies_enforced().await?;
+        let report = (self.status.report)(Detail::Metrics).await?;
+
+        let failure = report.policy.and_then(|policy| policy.failure);
+        Ok(failure.map(|why| format!("weave cannot enforce the policies: {why}")))
+    }
+}
