@@ -333,7 +333,10 @@ impl Rules {
 
         let last_of_npc = rules.iter().rposition(|rule| rule.contains(" -j WEAVE-NPC"));
         let up_to_npc = last_of_npc.map_or(0, |index| index + 1);
-        let skipped = rules.iter().skip(up_to_npc).take_while(|rule| goes_first(rule));
+        // The controller's rules rely on the fixed ones that follow them, which drop what it has not accepted.
+        let skipped = rules.iter().skip(up_to_npc).take_while(|rule| {
+            goes_first(rule) || (last_of_npc.is_some() && weave_net_rules::is_fixed_rule(rule))
+        });
 
         up_to_npc + skipped.count() + 1
     }
@@ -355,10 +358,10 @@ impl Rules {
     }
 }
 
-/// Returns whether a rule has to stay ahead of weave's: Docker's jump to the administrator's rules, those of kube-proxy,
-/// which refuse connections to Services without pods, and those with which Weave Net ends its list.
+/// Returns whether a rule has to stay ahead of weave's: Docker's jump to the administrator's rules, and those of
+/// kube-proxy, which refuse connections to Services without pods.
 fn goes_first(rule: &str) -> bool {
-    rule.contains(" -j KUBE-") || rule.ends_with(" -j DOCKER-USER") || weave_net_rules::is_fixed_rule(rule)
+    rule.contains(" -j KUBE-") || rule.ends_with(" -j DOCKER-USER")
 }
 
 /// Returns input for `iptables-restore` that removes `chains`, all jumps to them, and the rules `others` from a table
