@@ -25,6 +25,8 @@
 //! tunnel, and containers' pings follow the forwarding tables. Keys are really random, so nothing here may depend on
 //! their bytes. Bandwidth, floods and IPv6 are not modelled. A failed test of paths prints the last packets of its pair;
 //! `WEAVE_SIM_PACKETS` sets their number.
+//!
+//! **Containers** have a simulation of their own, in [`containers`].
 // The simulator may panic on its own errors.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -33,6 +35,7 @@ mod bare;
 mod check;
 mod clients;
 mod cluster;
+pub mod containers;
 mod daemon;
 pub mod ephemeral;
 pub mod hostile;

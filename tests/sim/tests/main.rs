@@ -4,6 +4,7 @@
 mod sim_addresses;
 mod sim_boot;
 mod sim_cluster;
+mod sim_containers;
 mod sim_data_loss;
 mod sim_disk;
 mod sim_ephemeral;

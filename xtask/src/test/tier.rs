@@ -57,7 +57,8 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("sim_networks", Tier::Gate),
     ("sim_restore", Tier::Gate),
     ("e2e::multicast", Tier::Gate),
-    // The start of a container, on Docker 28, and one Kubernetes cluster.
+    // The start of a container, simulated and on Docker 28, and one Kubernetes cluster.
+    ("sim_containers", Tier::Gate),
     ("container-start", Tier::Gate),
     ("kubernetes::policy::policies_apply_to_pods_and_services", Tier::Gate),
     // The nightly tier makes this comparison on a cluster that began as Weave Net.

@@ -160,6 +160,16 @@ impl Containers {
         }
     }
 
+    /// Returns whether a query comes from inside a container whose project and networks are not known.
+    #[must_use]
+    pub fn is_unknown(&self, asker: Asker) -> bool {
+        match asker {
+            Asker::Container(key) => !self.all.contains_key(&key),
+            Asker::Unknown => true,
+            Asker::Host | Asker::Address(_) => false,
+        }
+    }
+
     /// Returns the first weave address of the container that asks, whichever address it asks from.
     #[must_use]
     pub fn weave_address_of(&self, asker: Asker) -> Option<IpAddr> {

@@ -346,7 +346,7 @@ impl<'a> Search<'a> {
 
     fn run(&mut self, asker: Asker, view: &'a View<'a>) -> Outcome {
         let zone = self.zone;
-        if (asker == Asker::Unknown || zone.awaits_docker) && self.needs_asker() {
+        if (zone.containers.is_unknown(asker) || zone.awaits_docker) && self.needs_asker() {
             return Outcome::Undecided;
         }
         let is_found = if asker == Asker::Host {
@@ -461,7 +461,7 @@ impl Zone {
             let name = places.find_map(|place| self.containers.name_on(place.name, address));
             return name.ok_or(view.missing());
         };
-        if asker == Asker::Unknown {
+        if self.containers.is_unknown(asker) {
             return Err(Outcome::Undecided);
         }
         let network = entry.tags.network.as_deref();

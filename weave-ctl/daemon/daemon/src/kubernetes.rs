@@ -76,12 +76,15 @@ pub(super) async fn run(parts: Parts) {
             readiness: &readiness,
             enforces_policies: settings.policies,
         };
-        if takeover.remove_old_rules().await.is_err() {
-            return;
-        }
+        let become_ready = async {
+            if takeover.delay_readiness().await.is_ok() {
+                health::wait_joined(&api, &settings.node, &status, &readiness).await;
+                readiness.send_modify(|state| *state = Ok(()));
+            }
+        };
 
-        health::wait_joined(&api, &settings.node, &status, &readiness).await;
-        readiness.send_modify(|state| *state = Ok(()));
+        // Both end early only if the daemon stops.
+        let _ = tokio::join!(takeover.remove_old_rules(), become_ready);
     };
     let membership = async {
         let addresses = async { ready.await.unwrap_or_default() };

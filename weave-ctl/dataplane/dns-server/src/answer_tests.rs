@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -25,7 +25,7 @@ const UDP: Client = Client {
     transport: Transport::Udp,
     subnet: None,
     access: Access::Full,
-    asker: Asker::Container(0),
+    asker: Asker::Address(IpAddr::V4(Ipv4Addr::new(10, 32, 0, 99))),
 };
 
 fn answer_with(addr: [u8; 4]) -> Answer {

@@ -1,5 +1,5 @@
-//! Queries that have to wait: for the zone after a start (see [`weave_names::gaps`]), for a check of outside names, or for
-//! their client's egress rules.
+//! Queries that have to wait: for the zone after a start (see [`weave_names::gaps`]), for a check of outside names, for
+//! their client's egress rules, or for Docker's server.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -39,7 +39,9 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
     let mut builder = ResponseBuilder::new(shared.local.clone(), SmallRng::seed_from_u64(rand::random()));
     let mut out = Vec::new();
     let deadline = Instant::now() + TIMEOUT;
+    let mut from_docker = None;
     while Instant::now() < deadline {
+        let unconfirmed = from_docker.take();
         let client = shared.identify(
             shared
                 .networks()
@@ -97,6 +99,16 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
             {
                 put_error(&request.message, rcode::NXDOMAIN, &mut out);
             }
+            // Docker's server knows no projects, and may learn of a new container while it has the query. So its response
+            // counts only if the zone leaves the name to it afterwards, too.
+            Verdict::Forward if shared.is_docker(upstream) => match unconfirmed {
+                Some(response) => out = response,
+                None => {
+                    from_docker =
+                        Some(resolve_upstream(shared, upstream, client.asker, request.clone()).await);
+                    continue;
+                }
+            },
             Verdict::Forward => out = resolve_upstream(shared, upstream, client.asker, request.clone()).await,
             _ => {}
         }

@@ -226,6 +226,11 @@ impl Shared {
         }
     }
 
+    /// Returns whether these servers are Docker's own, inside a container.
+    pub(super) fn is_docker(&self, upstream: &Arc<Upstream>) -> bool {
+        self.inside.is_some() && Arc::ptr_eq(upstream, &self.upstream)
+    }
+
     /// Returns the servers for a client with egress rules. Docker's server may send its queries through the container's own
     /// interface, where those rules apply.
     pub(super) fn upstream_for(&self, client: &Restricted, asker: Asker) -> &Arc<Upstream> {
@@ -255,7 +260,7 @@ impl Shared {
         self.egress.clients().admit(sender)
     }
 
-    /// As [`ResponseBuilder::answer`], but holds the queries of clients with egress rules.
+    /// As [`ResponseBuilder::answer`], but holds the queries of clients with egress rules, and those for Docker's server.
     pub(super) fn answer(
         &self,
         builder: &mut ResponseBuilder<impl rand::Rng>,
@@ -267,7 +272,10 @@ impl Shared {
     ) -> Verdict {
         out.clear();
         match self.admit(zone, client.asker, arrived) {
-            Admission::Unrestricted => builder.answer(request, zone, &self.outside, client, out),
+            Admission::Unrestricted => match builder.answer(request, zone, &self.outside, client, out) {
+                Verdict::Forward if self.is_docker(self.upstream(builder.bypasses_docker)) => Verdict::Hold,
+                verdict => verdict,
+            },
             Admission::Unknown | Admission::Restricted(_) => Verdict::Hold,
             Admission::Ended => Verdict::Ignore,
         }

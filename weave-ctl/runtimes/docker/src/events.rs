@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use http_body_util::BodyExt;
 use serde::Deserialize;
 use tokio::sync::Notify;
-use weave_node::ContainerLife;
+use weave_containers::{ContainerChange, ContainerId};
 
 use super::client::follow;
 use super::lookup;
@@ -35,30 +35,26 @@ const MAX_EVENT: usize = 4 << 20;
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(20);
 
-/// Change of one or more containers.
+/// News from the engine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ContainerEvent {
-    /// Containers have started or ended.
-    ContainerLife(ContainerLife),
-    /// The container with this ID was renamed, or connected to the network of a plugin.
-    Changed(String),
-    /// The container with this ID has joined or left another network, as it also does when it starts or ends.
-    Rewired(String),
+pub enum EngineEvent {
+    /// A connection has begun, and the containers with these IDs run.
+    Connected { running: Vec<String>, is_first: bool },
+    Container {
+        id: ContainerId,
+        change: ContainerChange,
+    },
     /// A network was created.
     NetworkCreated,
     /// A network was removed, to which stopped containers may still refer.
     NetworkRemoved,
-    /// The health of the container with this ID has changed, or it was paused or resumed.
-    Health(String),
-    /// The container with this ID was sent the signal with this number.
-    Signalled(String, i32),
     /// The connection has ended. The next event is the list of the running containers.
     Disconnected,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct EngineEvent {
+struct RawEvent {
     r#type: String,
     action: String,
     actor: Actor,
@@ -78,7 +74,7 @@ pub async fn watch<F: Future<Output = ()>>(
     host: &str,
     retry_now: &Notify,
     first_pause: Duration,
-    mut handle: impl FnMut(ContainerEvent) -> F,
+    mut handle: impl FnMut(EngineEvent) -> F,
 ) {
     let mut first = true;
     let mut pause = first_pause;
@@ -87,7 +83,7 @@ pub async fn watch<F: Future<Output = ()>>(
         let start = Instant::now();
         let Ended { connected, reason } = follow_once(host, first, &mut handle).await;
         if connected {
-            handle(ContainerEvent::Disconnected).await;
+            handle(EngineEvent::Disconnected).await;
             first = false;
             logged = false;
         }
@@ -119,7 +115,7 @@ struct Ended {
 async fn follow_once<F: Future<Output = ()>>(
     host: &str,
     first: bool,
-    handle: &mut impl FnMut(ContainerEvent) -> F,
+    handle: &mut impl FnMut(EngineEvent) -> F,
 ) -> Ended {
     let failed = |reason| Ended {
         connected: false,
@@ -145,8 +141,11 @@ async fn follow_once<F: Future<Output = ()>>(
         docker = host,
         "watching the running containers of Docker"
     );
-    let running = ContainerLife::Running { ids, first };
-    handle(ContainerEvent::ContainerLife(running)).await;
+    handle(EngineEvent::Connected {
+        running: ids,
+        is_first: first,
+    })
+    .await;
     let mut buffer = Vec::new();
     loop {
         let data = match body.frame().await {
@@ -170,8 +169,8 @@ async fn follow_once<F: Future<Output = ()>>(
 }
 
 /// Takes the complete events out of the buffer. Events are JSON objects without separators.
-fn take_events(buffer: &mut Vec<u8>) -> Result<Vec<ContainerEvent>, serde_json::Error> {
-    let mut stream = serde_json::Deserializer::from_slice(buffer).into_iter::<EngineEvent>();
+fn take_events(buffer: &mut Vec<u8>) -> Result<Vec<EngineEvent>, serde_json::Error> {
+    let mut stream = serde_json::Deserializer::from_slice(buffer).into_iter::<RawEvent>();
     let mut events = Vec::new();
     for event in &mut stream {
         match event {
@@ -185,24 +184,37 @@ fn take_events(buffer: &mut Vec<u8>) -> Result<Vec<ContainerEvent>, serde_json::
     Ok(events)
 }
 
-fn convert(event: EngineEvent) -> Option<ContainerEvent> {
+fn convert(event: RawEvent) -> Option<EngineEvent> {
     let Actor { id, mut attributes } = event.actor;
     let driver = attributes.get("type");
     let is_built_in = driver.is_some_and(|driver| BUILT_IN.contains(&driver.as_str()));
     // Some actions have details, as in `health_status: healthy`.
     let action = event.action.split(':').next()?;
-    Some(match (event.r#type.as_str(), action) {
-        ("container", "start") => ContainerEvent::ContainerLife(ContainerLife::Started(id)),
-        ("container", "die") => ContainerEvent::ContainerLife(ContainerLife::Died(id)),
-        ("container", "destroy") => ContainerEvent::ContainerLife(ContainerLife::Destroyed(id)),
-        ("container", "rename") => ContainerEvent::Changed(id),
-        ("container", "health_status" | "pause" | "unpause") => ContainerEvent::Health(id),
-        ("container", "kill") => ContainerEvent::Signalled(id, attributes.get("signal")?.parse().ok()?),
-        ("network", "connect") if !is_built_in => ContainerEvent::Changed(attributes.remove("container")?),
-        ("network", "connect" | "disconnect") => ContainerEvent::Rewired(attributes.remove("container")?),
-        ("network", "create") => ContainerEvent::NetworkCreated,
-        ("network", "destroy") => ContainerEvent::NetworkRemoved,
+
+    let change = match (event.r#type.as_str(), action) {
+        ("container", "start") => ContainerChange::Started,
+        ("container", "die") => ContainerChange::Died,
+        ("container", "destroy") => ContainerChange::Removed,
+        ("container", "rename") => ContainerChange::Reconfigured,
+        ("container", "health_status" | "pause" | "unpause") => ContainerChange::StatusChanged,
+        ("container", "kill") => ContainerChange::Signalled(attributes.get("signal")?.parse().ok()?),
+        ("network", "connect") if !is_built_in => ContainerChange::Reconfigured,
+        ("network", "connect" | "disconnect") => ContainerChange::StatusChanged,
+        ("network", "create") => return Some(EngineEvent::NetworkCreated),
+        ("network", "destroy") => return Some(EngineEvent::NetworkRemoved),
         _ => return None,
+    };
+
+    // The actor of a network's event is the network.
+    let id = if event.r#type == "network" {
+        attributes.remove("container")?
+    } else {
+        id
+    };
+
+    Some(EngineEvent::Container {
+        id: ContainerId::new(id),
+        change,
     })
 }
 
@@ -216,6 +228,12 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
+
+    fn changed(id: &str, change: ContainerChange) -> EngineEvent {
+        let id = ContainerId::new(id);
+
+        EngineEvent::Container { id, change }
+    }
 
     fn event_text(action: &str, id: &str) -> String {
         // As Docker 20.10 writes it.
@@ -231,9 +249,9 @@ mod tests {
             + &event_text("die", "a")
             + &event_text("destroy", "b");
         let expected = [
-            ContainerEvent::ContainerLife(ContainerLife::Started("a".to_owned())),
-            ContainerEvent::ContainerLife(ContainerLife::Died("a".to_owned())),
-            ContainerEvent::ContainerLife(ContainerLife::Destroyed("b".to_owned())),
+            changed("a", ContainerChange::Started),
+            changed("a", ContainerChange::Died),
+            changed("b", ContainerChange::Removed),
         ];
         for size in [1, 7, 100, text.len()] {
             let (mut buffer, mut got) = (Vec::new(), Vec::new());
@@ -277,16 +295,13 @@ mod tests {
             let ids = vec!["a".to_owned()];
             assert_eq!(
                 receiver.recv().await,
-                Some(ContainerEvent::ContainerLife(ContainerLife::Running {
-                    ids,
-                    first
-                }))
+                Some(EngineEvent::Connected {
+                    running: ids,
+                    is_first: first
+                })
             );
-            assert_eq!(
-                receiver.recv().await,
-                Some(ContainerEvent::ContainerLife(ContainerLife::Died("a".to_owned())))
-            );
-            assert_eq!(receiver.recv().await, Some(ContainerEvent::Disconnected));
+            assert_eq!(receiver.recv().await, Some(changed("a", ContainerChange::Died)));
+            assert_eq!(receiver.recv().await, Some(EngineEvent::Disconnected));
         }
         watching.abort();
         serving.abort();

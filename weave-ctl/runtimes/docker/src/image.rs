@@ -2,9 +2,10 @@
 //!
 //! Docker merges both, so only a value that differs from the image's is certainly the operator's.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use weave_containers::ImageConfig;
 use weave_linux::bandwidth::{InvalidLimit, Limits};
 use weave_types::sources::{self, InvalidSources, Sources};
 
@@ -29,22 +30,13 @@ pub(crate) struct ImageResponse<C = ImageConfig> {
     pub(crate) config: Option<C>,
 }
 
-/// Settings that an image passes on to its containers.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct ImageConfig {
-    labels: Option<BTreeMap<String, String>>,
-    env: Option<Vec<String>>,
-}
-
-impl ImageConfig {
-    /// Drops the environment variables that weave does not read, which may be secret.
-    pub(crate) fn without_other_variables(mut self) -> Self {
-        if let Some(env) = &mut self.env {
-            env.retain(|entry| entry.starts_with(VARIABLE));
-        }
-        self
+/// Drops the environment variables that weave does not read, which may be secret.
+pub(crate) fn without_other_variables(mut image: ImageConfig) -> ImageConfig {
+    if let Some(env) = &mut image.env {
+        env.retain(|entry| entry.starts_with(VARIABLE));
     }
+
+    image
 }
 
 impl DockerContainer {
@@ -98,6 +90,11 @@ impl DockerContainer {
             .map_or(Ok(Sources::None), |text| text.parse())
     }
 
+    /// Returns whether the container has the label `weave.egress`, valid or not.
+    pub(crate) fn is_sandbox(&self) -> bool {
+        self.labels.contains_key(weave_policy::sandbox::LABEL)
+    }
+
     /// Returns whether the container has the label `weave.rate`, valid or not.
     pub(crate) fn has_rate(&self) -> bool {
         self.labels.contains_key(RATE)
@@ -127,6 +124,8 @@ impl DockerContainer {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
 
     /// Returns a container that was created with the labels `given` from an image with the labels `of_image`.

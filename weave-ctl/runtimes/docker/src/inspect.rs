@@ -10,9 +10,9 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use weave_containers::ImageConfig;
 use weave_policy::published::PublishedPort;
 
-use crate::image::ImageConfig;
 use crate::proxy::rules::{self, NotAttached, WeaveCidr};
 
 /// Directory in containers at which the wait program is mounted (control.md 4.4).
@@ -52,6 +52,8 @@ pub struct DockerContainer {
     pub(crate) hosts_file: Option<PathBuf>,
     /// File on the host that is mounted as the container's `/etc/resolv.conf`.
     pub(crate) resolv_conf: Option<PathBuf>,
+    /// The engine's directory for the container, if this description was read there.
+    pub(crate) directory: Option<PathBuf>,
     /// Values of `--add-host`, as `name:address`.
     pub(crate) extra_hosts: Vec<String>,
     /// Values of `--dns`.
@@ -100,6 +102,15 @@ pub(crate) struct NetworkEndpoint {
     pub(crate) ipv6_address: Option<String>,
     #[serde(rename = "IPAMConfig")]
     pub(crate) given: Option<GivenAddresses>,
+}
+
+impl NetworkEndpoint {
+    /// Returns whether the user has chosen the IPv4 address.
+    pub(crate) fn has_fixed_address(&self) -> bool {
+        let given = self.given.as_ref().and_then(|given| given.ipv4.as_ref());
+
+        given.is_some_and(|address| !address.is_empty())
+    }
 }
 
 /// Addresses of `--ip` and `--ip6`.
@@ -351,6 +362,7 @@ impl From<InspectResponse> for DockerContainer {
             domain: text(wire.config.domainname),
             hosts_file: path(wire.hosts_path),
             resolv_conf: path(wire.resolv_conf_path),
+            directory: None,
             extra_hosts: wire.host_config.extra_hosts.unwrap_or_default(),
             dns: wire.host_config.dns.unwrap_or_default(),
             network_mode: wire.host_config.network_mode.unwrap_or_default(),

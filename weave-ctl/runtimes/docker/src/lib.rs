@@ -10,7 +10,7 @@ pub mod http;
 mod image;
 mod inspect;
 mod internals;
-mod known;
+mod lifecycle;
 mod lookup;
 mod notices;
 pub mod options;
@@ -18,9 +18,7 @@ pub mod plugin;
 pub mod proxy;
 pub mod service;
 pub mod tls;
-mod tracker;
 pub mod wait_directories;
-mod watcher;
 
 pub use client::{
     Action, DEFAULT_HOST, DockerError, act_on_container, copy_into, has_container, inspect_container,

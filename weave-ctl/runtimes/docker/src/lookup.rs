@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use hyper::Method;
 use serde::Deserialize;
 use serde_json::Value;
+use weave_containers::{ContainerId, ContainerList};
 use weave_linux::NetError;
 
 use super::client::{self, DockerError, default_host};
@@ -35,6 +36,12 @@ struct ContainerSummary {
     state: Option<String>,
     #[serde(default)]
     network_settings: Value,
+}
+
+impl ContainerSummary {
+    fn is_running(&self) -> bool {
+        matches!(self.state.as_deref(), Some("running" | "paused"))
+    }
 }
 
 /// Inspects a container by name, ID or beginning of its ID, at `DOCKER_HOST` or the default socket.
@@ -186,6 +193,22 @@ pub(crate) async fn list(host: &str, selection: Selection) -> Result<Vec<String>
     Ok(found.into_iter().map(|one| one.id).collect())
 }
 
+/// Returns all containers of the engine at `host`.
+pub(crate) async fn list_by_state(host: &str) -> Result<ContainerList, DockerError> {
+    let all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
+    let mut list = ContainerList::default();
+
+    for container in all {
+        if container.is_running() {
+            list.running.insert(ContainerId::new(container.id));
+        } else {
+            list.stopped.insert(ContainerId::new(container.id));
+        }
+    }
+
+    Ok(list)
+}
+
 /// Returns ID, name and labels of the containers that do not run. The engine lists even those that it has locked.
 pub(crate) async fn list_stopped(host: &str) -> Result<Vec<DockerContainer>, DockerError> {
     list_stopped_on(host, |_| true).await
@@ -198,7 +221,7 @@ pub(crate) async fn list_stopped_on(
 ) -> Result<Vec<DockerContainer>, DockerError> {
     let mut all: Vec<ContainerSummary> = client::get(host, "/containers/json?all=true").await?;
     all.retain(|one| is_wanted(&one.network_settings["Networks"]));
-    let is_stopped = |one: &ContainerSummary| !matches!(one.state.as_deref(), Some("running" | "paused"));
+    all.retain(|container| !container.is_running());
     let describe = |one: ContainerSummary| {
         // The names of links have a second slash.
         let names = one.names.unwrap_or_default();
@@ -212,7 +235,7 @@ pub(crate) async fn list_stopped_on(
             ..DockerContainer::default()
         }
     };
-    Ok(all.into_iter().filter(is_stopped).map(describe).collect())
+    Ok(all.into_iter().map(describe).collect())
 }
 
 #[cfg(test)]

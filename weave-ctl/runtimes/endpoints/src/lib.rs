@@ -136,6 +136,7 @@ impl Endpoints {
             match Record::from_saved(&key, value) {
                 Ok(record) => {
                     control.set_client(&key, Some(&record));
+                    await_description(&settings, &control, &record);
                     records.insert(key, record);
                 }
                 Err(error) => tracing::warn!(%error, %key, "ignoring a damaged record"),
@@ -215,7 +216,8 @@ impl Endpoints {
         }
     }
 
-    async fn adopted(&self) {
+    /// Waits until the interfaces that existed at the start have their records.
+    pub async fn adopted(&self) {
         // The sender lives as long as `self`.
         let mut is_adopted = self.0.is_adopted.subscribe();
         let _ = is_adopted.wait_for(|is_adopted| *is_adopted).await;
@@ -306,16 +308,25 @@ impl Slot {
             .control
             .forget_lookups(before.as_ref(), record.as_ref());
         if let Some(new) = &record
-            && let Some(address) = new.addresses.first()
-            && new.runtime == Runtime::Plugin
             && before.is_none()
-            && self.state.settings.follows_docker
         {
-            let mut zone = self.state.control.node.zone().write();
-            zone.containers.await_description(&self.key, address.cidr.ip());
+            await_description(&self.state.settings, &self.state.control, new);
         }
         let value = record.and_then(|record| serde_json::to_value(record).ok());
         self.state.control.save(&self.key, value).await
+    }
+}
+
+/// Tells WeaveDNS of an interface that is about to get names, because Docker has yet to describe its container.
+fn await_description(settings: &Settings, control: &ControlPlane, record: &Record) {
+    let is_undescribed = record.runtime == Runtime::Plugin && record.container.id.is_empty();
+
+    if let Some(address) = record.addresses.first()
+        && is_undescribed
+        && settings.follows_docker
+    {
+        let mut zone = control.node.zone().write();
+        zone.containers.await_description(record.key(), address.cidr.ip());
     }
 }
 

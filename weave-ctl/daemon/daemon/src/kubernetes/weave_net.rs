@@ -52,22 +52,36 @@ pub(super) struct Takeover<'a> {
 }
 
 impl Takeover<'_> {
-    /// Removes Weave Net's rules, if there are any, as soon as weave's are in force. Until then the node is not ready,
-    /// which stops a rollout.
+    /// Waits until weave's rules are in force, if those of `weave-npc` are. Until then the node is not ready, which stops a
+    /// rollout.
+    ///
+    /// # Errors
+    /// If the daemon stops.
+    pub(super) async fn delay_readiness(&self) -> Result<(), RequestError> {
+        if !self.enforces_policies || !NpcRules::read(self.host.netlink().ns()).await.are_active() {
+            return Ok(());
+        }
+
+        while let Some(why) = self.obstacle().await? {
+            let text = format!("the last rules of weave-npc are still in force, because {why}");
+            self.readiness.send_modify(|state| *state = Err(text));
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
+        Ok(())
+    }
+
+    /// Removes Weave Net's rules, if there are any, as soon as weave's are in force.
     ///
     /// # Errors
     /// If the daemon stops.
     pub(super) async fn remove_old_rules(&self) -> Result<(), RequestError> {
-        let ns = self.host.netlink().ns();
-
-        if self.enforces_policies && NpcRules::read(ns).await.are_active() {
-            while let Some(why) = self.obstacle().await? {
-                let text = format!("the last rules of weave-npc are still in force, because {why}");
-                self.readiness.send_modify(|state| *state = Err(text));
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+        // This waits even if no rules of `weave-npc` were seen, because a failure to read them looks the same.
+        while self.enforces_policies && self.obstacle().await?.is_some() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
 
+        let ns = self.host.netlink().ns();
         let options = &self.host.config().options;
         let installation = Installation {
             docker_bridge: &options.docker_bridge,

@@ -16,7 +16,6 @@ use weave_linux::identity::Identity;
 use weave_linux::{parse_mac, plugin_pair};
 use weave_types::address::network;
 
-use crate::known::Known;
 use crate::{DockerContainer, availability, client};
 
 /// Database of sandboxes, below the engine's data directory.
@@ -43,51 +42,63 @@ struct SavedInterface {
     addrv6: String,
 }
 
-/// Returns the interfaces that Docker has made for the container behind a port, besides that port's own.
+/// Returns the interfaces that Docker has made for a starting container, besides the one behind `port`.
 pub(crate) async fn other_interfaces(
-    known: &Known,
-    docker: &str,
+    container: &DockerContainer,
     port: &str,
 ) -> Result<Vec<PendingInterface>> {
+    let directory = super::directory(container);
+    let root = directory.as_deref().and_then(super::data_root);
+    let root = root.context("Docker's data directory is unknown")?;
+
     let own = plugin_pair::guest_end(port);
-    let found = search(known, docker, move |_, database| {
-        interfaces_beside(database, &own)
-    })
-    .await?;
+    let found = search(root.to_owned(), move |database| interfaces_beside(database, &own)).await?;
+
     Ok(found.unwrap_or_default())
 }
 
-/// Describes the container of a sandbox.
-pub(crate) async fn container(known: &Known, docker: &str, sandbox: &str) -> Result<DockerContainer> {
-    let sandbox = sandbox.to_owned();
-    let directory =
-        move |root: &Path, database: &[u8]| Some(root.join("containers").join(owner(database, &sandbox)?));
-    let directory = search(known, docker, directory).await?;
-    let directory =
-        directory.context("Docker's data directory is unreadable, or does not name the container")?;
-    let found = known.read_starting(directory).await;
-    found.context("cannot read Docker's description of the container")
-}
-
-/// Returns what `read` finds in the engine's database. It also gets the data directory, for which the API is the last resort.
-async fn search<T: Send + 'static>(
-    known: &Known,
+/// Describes the container of a sandbox, without its image.
+///
+/// The engine at `docker` is asked for its data directory only if none of `data_roots` has the sandbox.
+pub(crate) async fn container(
+    data_roots: BTreeSet<PathBuf>,
     docker: &str,
-    read: impl Fn(&Path, &[u8]) -> Option<T> + Clone + Send + 'static,
-) -> Result<Option<T>> {
-    let search_in = move |root: PathBuf| {
-        let read = read.clone();
-        spawn_blocking(move || (0..ATTEMPTS).find_map(|_| read(&root, &database(&root)?)))
-    };
-    let roots = known.data_roots.lock().await.clone();
-    for root in roots {
-        if let Some(found) = search_in(root).await? {
-            return Ok(Some(found));
+    sandbox: &str,
+) -> Result<DockerContainer> {
+    for root in data_roots {
+        if let Some(container) = container_below(root, sandbox).await? {
+            return Ok(container);
         }
     }
+
     let info: Info = availability::during_call(client::get(docker, "/info")).await?;
-    known.data_roots.lock().await.insert(info.docker_root_dir.clone());
-    Ok(search_in(info.docker_root_dir).await?)
+    let container = container_below(info.docker_root_dir, sandbox).await?;
+
+    container.context("Docker's data directory is unreadable, or does not name the container")
+}
+
+/// Returns `None` if the database below `root` doesn't have the sandbox.
+async fn container_below(root: PathBuf, sandbox: &str) -> Result<Option<DockerContainer>> {
+    let sandbox = sandbox.to_owned();
+    let find_owner = move |database: &[u8]| owner(database, &sandbox).map(str::to_owned);
+    let Some(id) = search(root.clone(), find_owner).await? else {
+        return Ok(None);
+    };
+
+    let directory = root.join("containers").join(id);
+    let container = spawn_blocking(move || super::description(&directory)).await?;
+
+    container
+        .context("cannot read Docker's description of the container")
+        .map(Some)
+}
+
+/// Returns what `read` finds in the database below the data directory `root`.
+async fn search<T: Send + 'static>(
+    root: PathBuf,
+    read: impl Fn(&[u8]) -> Option<T> + Send + 'static,
+) -> Result<Option<T>> {
+    Ok(spawn_blocking(move || (0..ATTEMPTS).find_map(|_| read(&database(&root)?))).await?)
 }
 
 fn database(root: &Path) -> Option<Vec<u8>> {

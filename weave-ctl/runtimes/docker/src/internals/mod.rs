@@ -6,11 +6,13 @@
 mod database;
 mod locks;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Map, Value};
+use weave_containers::ContainerId;
 use weave_linux::file_lease::FileLease;
 use weave_linux::omissions::Function;
 use weave_types::file::read_json;
@@ -18,7 +20,6 @@ use weave_types::file::read_json;
 pub(crate) use self::database::{container, other_interfaces};
 pub(crate) use self::locks::locked_container;
 use crate::DockerContainer;
-use crate::known::Known;
 
 /// Files of the engine in the directory of a container.
 const CONFIG: &str = "config.v2.json";
@@ -32,6 +33,10 @@ pub(crate) const EARLY_RULES: Function = Function {
 
 /// Returns the engine's directory for a container that has run.
 pub(crate) fn directory(container: &DockerContainer) -> Option<PathBuf> {
+    if container.directory.is_some() {
+        return container.directory.clone();
+    }
+
     // The user may have mounted other files in place of these.
     let files = container.hosts_file.iter().chain(&container.resolv_conf);
     let mut directories = files.filter_map(|file| file.parent());
@@ -41,12 +46,12 @@ pub(crate) fn directory(container: &DockerContainer) -> Option<PathBuf> {
 }
 
 /// Returns the engine's data directory, given that of a container.
-pub(crate) fn data_root(directory: &Path) -> Option<&Path> {
+fn data_root(directory: &Path) -> Option<&Path> {
     directory.parent()?.parent()
 }
 
 /// Reads the files in the directory of a container, which differ little from the answer of the API. They lack the image.
-pub(crate) fn description(directory: &Path) -> Option<DockerContainer> {
+fn description(directory: &Path) -> Option<DockerContainer> {
     let mut config: Map<String, Value> = read_json(&directory.join(CONFIG))?;
     let id = config.remove("ID")?;
     config.insert("Id".to_owned(), id);
@@ -57,7 +62,14 @@ pub(crate) fn description(directory: &Path) -> Option<DockerContainer> {
     let mut found: DockerContainer = serde_json::from_value(config.into()).ok()?;
     // The engine saves this path only after the first start.
     found.hosts_file.get_or_insert_with(|| directory.join("hosts"));
+    found.directory = Some(directory.to_owned());
     Some(found)
+}
+
+/// Describes a container by the files in its directory, if it runs. After a power failure the files still say that it
+/// does, so the process is checked.
+pub(crate) fn running_container(id: &ContainerId, directory: &Path) -> Option<DockerContainer> {
+    description(directory).filter(|found| found.id == id.as_str() && found.open(id.as_str()).is_ok())
 }
 
 /// Returns the time at which the engine last wrote the [`description`].
@@ -65,22 +77,87 @@ pub(crate) fn write_time(directory: &Path) -> Option<SystemTime> {
     directory.join(CONFIG).metadata().ok()?.modified().ok()
 }
 
-/// Makes an engine before Docker 28 wait once it has made a container's interfaces, when it opens the file for the namespace.
-pub(crate) fn delay_start(netns_path: &str) -> Result<FileLease> {
-    let path = Path::new(netns_path);
-    if let Some(directory) = path.parent() {
-        // Docker creates it only for its first container.
-        let _exists = std::fs::create_dir(directory);
+/// Makes an engine before Docker 28 wait once it has made a container's interfaces, until this is dropped.
+///
+/// The engine then opens the file on which it mounts the namespace, and this is a lease on that file.
+pub(crate) struct StartDelay {
+    lease: FileLease,
+    path: PathBuf,
+}
+
+impl StartDelay {
+    pub(crate) fn begin(namespace_path: &str) -> Result<Self> {
+        let path = PathBuf::from(namespace_path);
+        ensure!(path.is_absolute(), "Docker has named no network namespace");
+
+        if let Some(directory) = path.parent() {
+            // Docker creates it only for its first container.
+            let _exists = std::fs::create_dir(directory);
+        }
+
+        let lease = FileLease::take(&path).with_context(|| format!("cannot lease {namespace_path}"))?;
+
+        Ok(Self { lease, path })
     }
-    FileLease::take(path).with_context(|| format!("cannot lease {netns_path}"))
+
+    /// Returns whether the engine has opened the file.
+    pub(crate) fn is_reached(&self) -> bool {
+        self.lease.has_writer()
+    }
+}
+
+impl Drop for StartDelay {
+    fn drop(&mut self) {
+        // An engine that has given up earlier doesn't know of the file, and would never remove it.
+        if !self.is_reached() {
+            let _gone = std::fs::remove_file(&self.path);
+        }
+    }
 }
 
 /// Checks that the files of the engine at `docker` say the same about a running container as its API.
-pub(crate) async fn verify(known: &Known, docker: &str, running: &DockerContainer) -> Result<()> {
-    let found = container(known, docker, &running.netns_path).await?;
+pub(crate) async fn verify(
+    data_roots: BTreeSet<PathBuf>,
+    docker: &str,
+    running: &DockerContainer,
+) -> Result<()> {
+    let found = container(data_roots, docker, &running.netns_path).await?;
     ensure!(
         found.id == running.id && found.labels == running.labels,
         "Docker's files and its API disagree"
     );
     Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_container_is_described_by_the_files_of_the_engine() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        assert_eq!(description(directory), None);
+
+        let config = json!({
+            "ID": "abc", "Name": "/db",
+            "State": {"Running": true, "Pid": 7, "Health": {"Status": "starting"}},
+            "Config": {"Labels": {"app": "db", "role": "admin"}, "StopSignal": "quit"},
+            "MountPoints": {"/w": {"Destination": "/w", "Type": "bind", "RW": false}},
+            "NetworkSettings": {"Networks": {"back": {"EndpointID": "e"}}},
+        });
+        std::fs::write(directory.join(CONFIG), config.to_string()).unwrap();
+        std::fs::write(directory.join(HOST_CONFIG), r#"{"NetworkMode": "back"}"#).unwrap();
+
+        let found = description(directory).unwrap();
+        assert!(found.running && found.is_unready && found.has_wait_mount);
+        assert_eq!(found.stop_signal, libc::SIGQUIT);
+        assert_eq!(found.network_mode, found.endpoints[0].network);
+
+        // No process with that ID belongs to the container.
+        assert_eq!(running_container(&ContainerId::new("abc"), directory), None);
+    }
 }

@@ -107,7 +107,7 @@ struct Failed {
     id: String,
     name: String,
     was_refused: bool,
-    /// Whether the daemon ended while it was hiding the container's interface; see [`super::starting`].
+    /// Whether the daemon ended while it was hiding the container's interface; see [`weave_containers::StartStep::HideInterface`].
     was_interrupted: bool,
     /// ID of the container whose network namespace it shares.
     parent: Option<String>,

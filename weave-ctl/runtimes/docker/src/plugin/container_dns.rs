@@ -45,7 +45,7 @@ pub(crate) const RESOLVER: Function = Function {
 pub struct ContainerDns {
     /// `None` if WeaveDNS is off.
     dns: Option<Handle>,
-    /// Whether the watcher tells whose each network namespace is.
+    /// Whether updates tell whose each network namespace is.
     follows_docker: bool,
     state: Arc<Mutex<State>>,
 }
@@ -274,7 +274,7 @@ impl ContainerDns {
                 .filter_map(|record| record.container.namespace);
             let mut wanted = BTreeSet::from_iter(namespaces.map(|namespace| namespace.inode));
             wanted.extend(self.state().containers.keys().map(|netns| netns.ino));
-            // The previous daemon may have ended before it recorded the namespace; the watcher claims those soon.
+            // The previous daemon may have ended before it recorded the namespace; updates claim those soon.
             let is_abandoned = |key: &Key, unclaimed| {
                 matches!(key, Key::Container(inode, _) if !wanted.contains(inode))
                     && (!will_serve || unclaimed >= CLEANUP_INTERVAL)
@@ -318,7 +318,8 @@ mod tests {
     use super::*;
     use weave_dns_server::answer::LocalDomain;
     use weave_dns_server::server::{Config, Listen};
-    use weave_names::zone::SharedZone;
+    use weave_names::entry::{NameScope, Tags};
+    use weave_names::zone::{Answer, SharedZone};
     use weave_testkit::{in_new_netns, run};
 
     /// Encodes a DNS query for the IPv4 address of `name`.
@@ -382,7 +383,20 @@ mod tests {
         });
     }
 
-    fn start_dns() -> (Server, ContainerDns) {
+    /// Returns a zone that knows a container of the project `shop`, under the key `web`.
+    fn zone() -> SharedZone {
+        let web = weave_names::containers::Container {
+            scope: NameScope::of("shop"),
+            ..Default::default()
+        };
+
+        let zone = SharedZone::default();
+        zone.write().containers.set("web", Some(web));
+
+        zone
+    }
+
+    fn start_dns(zone: SharedZone) -> (Server, ContainerDns) {
         let config = Config {
             local: LocalDomain::new("weave.local", 1).unwrap(),
             listen: Listen::Follow(0),
@@ -391,7 +405,7 @@ mod tests {
             upstream_port: 53,
             awaits_policy: false,
         };
-        let server = Server::start(config, SharedZone::default()).unwrap();
+        let server = Server::start(config, zone).unwrap();
         let container_dns = ContainerDns::new(Some(server.handle()), true);
         (server, container_dns)
     }
@@ -407,10 +421,10 @@ mod tests {
         let ns = in_new_netns(|| Netns::current().unwrap());
         ns.run(|| run("ip", "link set lo up")).await.unwrap();
         ns.run(spawn_fake_docker_dns).await.unwrap();
-        let (_server, container_dns) = start_dns();
+        let (_server, container_dns) = start_dns(zone());
         for endpoint in ["one", "two"] {
             container_dns
-                .serve(endpoint, ns.clone(), Asker::container(""))
+                .serve(endpoint, ns.clone(), Asker::container("web"))
                 .await
                 .unwrap();
         }
@@ -436,11 +450,49 @@ mod tests {
         );
     }
 
+    /// Docker's server knows no projects, and may learn of a container while it has the query.
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn docker_cannot_answer_with_a_container_that_has_started_meanwhile() {
+        let ns = in_new_netns(|| Netns::current().unwrap());
+        ns.run(|| run("ip", "link set lo up")).await.unwrap();
+
+        let zone = zone();
+        let (_server, container_dns) = start_dns(zone.clone());
+        let docker = ns.run(|| UdpSocket::bind(DOCKER_DNS).unwrap()).await.unwrap();
+        container_dns
+            .serve("one", ns.clone(), Asker::container("web"))
+            .await
+            .unwrap();
+
+        std::thread::spawn(move || {
+            let mut message = [0; 512];
+            let (length, client) = docker.recv_from(&mut message).unwrap();
+
+            let other_project = Answer {
+                addr: Some([10, 32, 0, 7].into()),
+                ipv6: None,
+                origin: weave_types::name::PeerName::MIN,
+                local: true,
+                reachable: true,
+                scope: NameScope::of("wiki"),
+                tags: Tags::default(),
+            };
+            zone.write().set("db.weave.local.", vec![other_project]);
+
+            message[2..4].copy_from_slice(&[0x81, 0x80]);
+            docker.send_to(&message[..length], client).unwrap();
+        });
+
+        let response = ns.run(|| resolve("db")).await.unwrap();
+        assert_eq!(code(&response), 3, "Docker's answer was passed on");
+    }
+
     #[tokio::test]
     #[ignore = "needs root"]
     async fn an_old_kernel_is_tried_once() {
         let ns = in_new_netns(|| Netns::current().unwrap());
-        let (_server, container_dns) = start_dns();
+        let (_server, container_dns) = start_dns(zone());
         let container = Container {
             endpoints: BTreeSet::from(["one".to_owned()]),
             asker: watch::Sender::new(Asker::Unknown),

@@ -6,20 +6,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use weave_linux::{Mac, mac_text, plugin_pair};
+use weave_containers::{Admission, EndpointId, Event, JoinRequest};
+use weave_linux::netns::HOST_ROOT;
+use weave_linux::{Mac, Netns, mac_text, plugin_pair};
 use weave_types::address::{IpNetwork, ipv4, network};
 use weave_types::usable;
 
 use super::backend::Backend;
 use super::backlog::{Backlog, Removal};
-use super::finishing::Finisher;
 use super::ipam::Promised;
 use super::named::Changes;
 use super::options::{self, Kind, Known, Networks};
-use super::routes::MulticastRoutes;
 use super::server::Request;
-use super::starting::Starts;
-use super::{Refusal, joining, primary};
+use super::{Refusal, finishing, primary, routes};
+use crate::lifecycle::{DockerHost, LifecycleHandle};
 
 /// Network driver, as registered at Docker.
 #[derive(Clone, Debug)]
@@ -106,11 +106,15 @@ pub struct Plugin<B> {
     /// Otherwise `None`: each network has its own option.
     pub v2_multicast: Option<bool>,
     /// `None` in the standby process.
-    pub(crate) finisher: Option<Arc<Finisher>>,
+    pub(crate) containers: Option<Containers>,
     pub(crate) changes: Changes,
     pub(crate) promised: Promised,
-    pub(crate) multicast_routes: MulticastRoutes,
-    pub(crate) starts: Starts,
+}
+
+/// The daemon's care of the containers behind the endpoints.
+pub(crate) struct Containers {
+    pub(crate) host: Arc<DockerHost>,
+    pub(crate) lifecycle: LifecycleHandle,
 }
 
 impl<B: Backend> Plugin<B> {
@@ -204,41 +208,62 @@ impl<B: Backend> Plugin<B> {
 
     /// Handles `DeleteEndpoint`.
     pub(super) async fn delete_endpoint(&self, id: &str) {
-        self.multicast_routes.remove(id).await;
         if let Err(error) = self.backend.delete_endpoint(id).await {
             tracing::warn!(%error, endpoint = id, "cannot remove the interface of a Docker endpoint");
         }
-        // The watcher serves an endpoint only while that has a record, so this comes last.
-        if let Some(finisher) = &self.finisher {
-            finisher.cancel(id).await;
+
+        // An endpoint gets a DNS server only while it has a record, so this comes last.
+        self.end_services(id).await;
+    }
+
+    async fn end_services(&self, id: &str) {
+        if let Some(Containers { host, lifecycle }) = &self.containers {
+            lifecycle.send(Event::EndpointLeft(EndpointId::new(id)));
+            host.dns.leave(id).await;
         }
+    }
+
+    /// Waits until the container may have the endpoint.
+    async fn admit(&self, request: &Request) -> Result<Admission, Refusal> {
+        let mut wants_multicast_route = self.multicast(&request.network_id).await?;
+
+        let Some(Containers { host, lifecycle }) = &self.containers else {
+            return Ok(Admission {
+                has_multicast_route: wants_multicast_route,
+                ..Admission::default()
+            });
+        };
+
+        let namespace = Netns::open_below(Path::new(HOST_ROOT), &request.sandbox_key).ok();
+        if wants_multicast_route && let Some(namespace) = &namespace {
+            wants_multicast_route = !routes::has_multicast(namespace).await;
+        }
+
+        let answer = lifecycle.join(JoinRequest {
+            endpoint: EndpointId::new(&request.endpoint_id),
+            network_id: request.network_id.clone(),
+            namespace_path: request.sandbox_key.clone(),
+            has_namespace: namespace.is_some(),
+            wants_multicast_route,
+            host_has_rules: host.may_have_rules(),
+        });
+
+        Ok(answer.await.ok_or(Refusal::NotRunning)??)
     }
 
     /// Handles `Join`. Docker appends a number to the prefix, and adds an interface with a default route.
     pub(super) async fn join(&self, request: &Request) -> Result<Value, Refusal> {
-        // Type 1: directly connected, without a gateway.
-        let routes = json!([{"Destination": "224.0.0.0/4", "RouteType": 1, "NextHop": ""}]);
-        let has_route = self.multicast(&request.network_id).await?
-            && self
-                .multicast_routes
-                .assign(&request.endpoint_id, &request.sandbox_key)
-                .await;
-        let routes = has_route.then_some(routes);
-        let container = match &self.finisher {
-            Some(finisher) => joining::admit(finisher, &self.docker, request, &self.starts).await?,
-            None => None,
-        };
+        let admission = self.admit(request).await?;
+
         let network = self.networks.get(&request.network_id).unwrap_or_default();
-        if let Some(service) = container
-            .as_ref()
-            .and_then(|one| network.unplaced_service(&one.labels))
-        {
+        if let Some(service) = network.unplaced_service(&admission.labels) {
             return Err(Refusal::Unplaced(service.clone()));
         }
-        let prefix = primary::interface_prefix(&network, container.as_ref());
-        if let Some(finisher) = &self.finisher {
-            finisher.join(request, network, container).await;
-        }
+
+        // Type 1: directly connected, without a gateway.
+        let routes = json!([{"Destination": "224.0.0.0/4", "RouteType": 1, "NextHop": ""}]);
+        let routes = admission.has_multicast_route.then_some(routes);
+        let prefix = primary::interface_prefix(&network, &admission.labels);
         let name = plugin_pair::guest_end(&plugin_pair::port(&request.endpoint_id));
         Ok(json!({
             "Err": "",
@@ -252,18 +277,17 @@ impl<B: Backend> Plugin<B> {
 
     /// Handles `EndpointOperInfo`. Docker would ignore an error.
     pub(super) async fn finish_endpoint(&self, id: &str) {
-        if let Some(finisher) = &self.finisher {
-            tokio::join!(
-                joining::admit_others(&finisher.endpoints, id),
-                finisher.finish(id)
-            );
+        if let Some(containers) = &self.containers {
+            containers.lifecycle.endpoint_info(EndpointId::new(id)).await;
         }
     }
 
     /// Handles `Leave`.
     pub(super) async fn leave(&self, id: &str) {
-        if let Some(finisher) = &self.finisher {
-            finisher.leave(id).await;
+        self.end_services(id).await;
+
+        if let Some(containers) = &self.containers {
+            finishing::remove_from_hosts(&containers.host, id).await;
         }
     }
 

@@ -27,11 +27,9 @@ pub(crate) async fn confine(host: &Netlink, docker: &str, id: &str, ns: &Netns) 
     let Some(port) = gwbridge::Port::find(host, ns).await? else {
         return Ok(());
     };
-    let described = inspect(docker).await.map_err(|error| {
-        NetError::kernel(
-            "inspect docker_gwbridge",
-            std::io::Error::other(error.to_string()),
-        )
+    let described = inspect(docker).await.map_err(|error| NetError::NoDocker {
+        host: docker.to_owned(),
+        reason: error.to_string(),
     })?;
     let field = |name: &str| described["Containers"][id][name].as_str();
     let Some(mac) = field("MacAddress").and_then(parse_mac) else {

@@ -13,7 +13,6 @@ pub(crate) mod driver;
 pub(crate) mod finishing;
 pub(crate) mod gateway_bridge;
 pub(crate) mod ipam;
-mod joining;
 mod listing;
 mod named;
 pub mod network;
@@ -23,7 +22,6 @@ pub mod record;
 mod routes;
 pub(crate) mod server;
 pub(crate) mod standby;
-pub(crate) mod starting;
 pub mod stopped;
 mod strays;
 mod successor;
@@ -99,14 +97,11 @@ pub(crate) enum Refusal {
     NoAllocation,
     #[error("Not supported: creating an interface from within CreateEndpoint")]
     NoInterface,
-    #[error("weave cannot apply the label weave.egress before the container starts: {0}")]
-    Unconfined(String),
-    #[error("weave cannot apply the label weave.rate before the container starts: {0}")]
-    Unlimited(String),
-    #[error(
-        "Docker has not told weave whether this container has the label weave.egress; try again {UNAVAILABLE_CODE}"
-    )]
-    UnknownLabels,
+    #[error(transparent)]
+    Start(weave_containers::Refusal),
+    /// A later attempt to start the container may succeed.
+    #[error("{0} {UNAVAILABLE_CODE}")]
+    StartLater(weave_containers::Refusal),
     #[error("weave allocates IPv6 addresses of the whole subnet: omit --ip-range for IPv6")]
     Ipv6Range,
     #[error("name the IPv6 subnet with --subnet: weave was launched without --ipalloc-range6")]
@@ -135,6 +130,15 @@ pub(crate) enum Refusal {
     Option(#[from] options::InvalidOption),
     #[error(transparent)]
     Interface(weave_endpoints::Error),
+}
+
+impl From<weave_containers::Refusal> for Refusal {
+    fn from(refusal: weave_containers::Refusal) -> Self {
+        match refusal {
+            weave_containers::Refusal::UnknownLabels => Self::StartLater(refusal),
+            _ => Self::Start(refusal),
+        }
+    }
 }
 
 impl From<weave_endpoints::Error> for Refusal {

@@ -59,11 +59,11 @@ pub(super) enum Kind {
 
 /// Docker network with a driver of weave.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Known {
+pub(crate) struct Known {
     pub(super) kind: Kind,
     /// IPAM option [`NAME`], or else Docker's name, once that is known.
     pub(super) name: Option<String>,
-    pub(super) internal: bool,
+    pub(crate) internal: bool,
     /// Option [`MULTICAST`].
     pub(super) multicast: Option<bool>,
     #[serde(default)]
@@ -231,7 +231,7 @@ impl Networks {
         }
     }
 
-    pub(super) fn get(&self, id: &str) -> Option<Known> {
+    pub(crate) fn get(&self, id: &str) -> Option<Known> {
         self.networks.borrow().get(id).cloned()
     }
 

@@ -1,6 +1,7 @@
 //! Chooses the network whose address is a container's [own](weave_linux::own_address) (control.md 4.12).
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use weave_linux::own_address::Translation;
 use weave_linux::plugin_pair::{GUEST_PREFIX, Interface, RUNTIME_PREFIX};
@@ -13,8 +14,8 @@ use crate::DockerContainer;
 const LABEL: &str = "weave.interface";
 
 /// Returns the beginning of the name that a container's interface gets on a network.
-pub(super) fn interface_prefix(network: &Known, container: Option<&DockerContainer>) -> &'static str {
-    let label = container.and_then(|container| container.labels.get(LABEL));
+pub(super) fn interface_prefix(network: &Known, labels: &BTreeMap<String, String>) -> &'static str {
+    let label = labels.get(LABEL);
     if network.is_named() && label.is_none_or(|value| value != GUEST_PREFIX) {
         RUNTIME_PREFIX
     } else {

@@ -107,7 +107,7 @@ pub fn router<B: Backend>(
                     Refusal::NotRunning
                         | Refusal::TimedOut
                         | Refusal::Undescribed
-                        | Refusal::UnknownLabels
+                        | Refusal::StartLater(_)
                         | Refusal::CutOff(_)
                 ) {
                     plugin.backlog.add_refusal();

@@ -1,6 +1,6 @@
 //! Finds the container for which Docker asks the IPAM driver for an address, so that it gets that of its predecessor.
 //!
-//! The request does not name the container. If several start at once, it stays unknown, and the watcher gives them their
+//! The request does not name the container. If several start at once, it stays unknown, and their first update gives them their
 //! predecessors' addresses as second ones.
 
 use std::time::Duration;

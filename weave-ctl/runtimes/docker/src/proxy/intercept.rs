@@ -16,9 +16,9 @@ use super::upstream::has_content_type;
 use super::{Failure, Proxy, Settings, exec, start};
 use crate::client::MAX_RESPONSE;
 use crate::http::read_body;
+use crate::lifecycle::PendingStart;
 use crate::notices;
 use crate::plugin::network;
-use crate::tracker::PendingStart;
 
 /// Maximum size of a request body that the proxy changes, in bytes.
 const REQUEST_LIMIT: usize = 16 << 20;
@@ -140,7 +140,7 @@ impl Proxy {
             unchanged(request)
         };
         // Register before the start, so that its event is not missed.
-        let start = self.tracker.expect_start(&container.id);
+        let start = self.lifecycle.expect_start(&container.id);
         Ok((ready, AfterResponse::WaitForAttachment(start)))
     }
 
@@ -177,7 +177,7 @@ impl Proxy {
             return Ok(None);
         };
         tokio::select! {
-            () = self.tracker.wait_until_idle(&id) => {}
+            () = self.lifecycle.wait_until_idle(&id) => {}
             () = disconnected => {}
         }
         let Some(address) = (self.find_address)(pid).await else {

@@ -21,7 +21,7 @@
 //! - **Disconnected clients.** During a response the proxy reads ahead to notice when the client closes the
 //!   connection (`proxy/shared.rs`). It then closes its connection to Docker, after the whole request was written, so
 //!   that Docker cancels the operation.
-//! - **Starting containers.** The proxy announces a container to the watcher of Docker's events before it asks Docker
+//! - **Starting containers.** The proxy announces a container to the tracker of containers before it asks Docker
 //!   to start it, and answers the client after the container is attached.
 
 mod body;
@@ -57,7 +57,7 @@ pub use listen_address::{InvalidListenAddress, ListenAddress};
 
 use super::engine::Engine;
 use super::http::TransportError;
-use super::tracker::Tracker;
+use super::lifecycle::LifecycleHandle;
 use super::wait_directories::WaitDirectories;
 
 /// Settings for the changes to containers.
@@ -104,7 +104,7 @@ pub struct Proxy {
     /// Source of the address of WeaveDNS.
     pub nameserver: Nameserver,
     /// Attachments that clients wait for.
-    pub(crate) tracker: Tracker,
+    pub(crate) lifecycle: LifecycleHandle,
     /// Source of addresses for `rewrite_inspect`.
     pub find_address: FindAddress,
 }

@@ -9,7 +9,10 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use weave_containers::{Answer, Event};
+
 use super::*;
+use crate::lifecycle::Inbox;
 
 /// Returns the settings of the examples in the specification.
 pub(super) fn settings() -> Settings {
@@ -39,7 +42,8 @@ struct Fixture {
     _directory: tempfile::TempDir,
     engine: UnixListener,
     socket: std::path::PathBuf,
-    tracker: Tracker,
+    /// What the proxy tells the task that follows the containers.
+    inbox: Inbox,
     stop: Option<oneshot::Sender<()>>,
     serving: JoinHandle<()>,
 }
@@ -55,7 +59,7 @@ impl Fixture {
         let listening = ProxyListeners::bind(&places, Vec::new(), directory.path(), &docker)
             .await
             .unwrap();
-        let tracker = Tracker::default();
+        let (lifecycle, inbox) = LifecycleHandle::new();
         let seen = || ContainerAddress {
             mac: "02:00:00:00:00:01".to_owned(),
             address: "10.32.0.1".to_owned(),
@@ -72,7 +76,7 @@ impl Fixture {
                 ..settings()
             },
             nameserver: Box::new(|| Box::pin(std::future::ready(settings().dns.unwrap().address))),
-            tracker: tracker.clone(),
+            lifecycle,
             find_address: Box::new(move |pid| Box::pin(std::future::ready((pid == 4711).then(seen)))),
         });
         let (stop, stopped) = oneshot::channel();
@@ -81,10 +85,15 @@ impl Fixture {
             _directory: directory,
             engine,
             socket,
-            tracker,
+            inbox,
             stop: Some(stop),
             serving,
         }
+    }
+
+    async fn expect_withdrawal(&mut self) {
+        let event = self.inbox.recv().await.unwrap().event;
+        assert!(matches!(event, Event::CallWithdrawn { .. }), "{event:?}");
     }
 
     async fn client(&self) -> UnixStream {
@@ -438,7 +447,7 @@ const WAITING: &str = r#"{"Id":"abc","Config":{"Entrypoint":["/w/w","e"],"Hostna
 
 #[tokio::test]
 async fn response_to_a_start_waits_for_the_attachment() {
-    let fixture = Fixture::new().await;
+    let mut fixture = Fixture::new().await;
     for (result, status) in [
         (Ok(()), "204 No Content"),
         (Err("for \"x\": no".to_owned()), "500 Internal Server Error"),
@@ -460,11 +469,13 @@ async fn response_to_a_start_waits_for_the_attachment() {
         let mut byte = [0];
         let mut answered = Box::pin(client.read(&mut byte));
         // The daemon attaches the container after Docker's event.
-        fixture.tracker.ask_after_start("abc");
-        let turn = fixture.tracker.next().await;
+        let (_, reply) = fixture.inbox.recv().await.unwrap().reply.unwrap();
+        let confirmation = fixture.inbox.recv().await.unwrap().event;
+        assert!(matches!(confirmation, Event::ProxyStartConfirmed { .. }));
         assert!(futures_util::poll!(answered.as_mut()).is_pending());
         drop(answered);
-        turn.finish(result.clone().err());
+        reply.send(Answer::Attachment(result.clone())).unwrap();
+        fixture.expect_withdrawal().await;
         let head = read_head(&mut client).await;
         assert!(head.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{head}");
         if let Err(text) = result {
@@ -480,7 +491,8 @@ async fn response_to_a_start_waits_for_the_attachment() {
     fixture.serve(&json("200 OK", WAITING)).await;
     fixture.serve("HTTP/1.1 304 Not Modified\r\n\r\n").await;
     assert!(read_head(&mut client).await.starts_with("HTTP/1.1 304 "));
-    fixture.tracker.wait_until_idle("abc").await;
+    fixture.inbox.recv().await.unwrap();
+    fixture.expect_withdrawal().await;
 
     let mut client = fixture.client().await;
     client
@@ -539,7 +551,9 @@ async fn bodies_of_starts_and_execs_are_rewritten() {
 
 #[tokio::test]
 async fn inspection_shows_the_weave_address() {
-    let fixture = Fixture::new().await;
+    let mut fixture = Fixture::new().await;
+    // Without that task, nothing is waited for.
+    fixture.inbox.close();
     let ours = r#"{"Id":"abc","State":{"Pid":4711},"NetworkSettings":{}}"#;
     let other = r#"{"Id":"abc", "State":{"Pid":4712},"NetworkSettings":{}}"#;
     for (answer, expected) in [

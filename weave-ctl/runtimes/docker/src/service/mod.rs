@@ -1,4 +1,4 @@
-//! Start and stop of all that the daemon does for Docker: the watcher of its containers, the API proxy, and the network
+//! Start and stop of all that the daemon does for Docker: the life cycle of its containers, the API proxy, and the network
 //! plugins.
 
 mod inherited;
@@ -12,17 +12,19 @@ use std::time::Duration;
 use anyhow::Context as _;
 pub use inherited::is_awaited;
 pub use plugin::{RESTART_SENTINEL, write_restart_sentinel};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use weave_api_types::Report;
+use weave_containers::Event;
 use weave_endpoints::Endpoints;
 use weave_types::paths::Paths;
 
 use crate::DockerError;
+use crate::lifecycle::{DockerHost, Follower, Lifecycle, LifecycleHandle};
 use crate::options::{PluginOptions, ProxyOptions, driver_name};
 use crate::plugin::container_dns::ContainerDns;
-use crate::plugin::finishing::Finisher;
-use crate::watcher::Watcher;
+use crate::plugin::driver::Containers;
+use crate::plugin::network::Keeper;
 
 /// Time limit for the first reply of Docker.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,7 +71,8 @@ pub struct Running {
     stop: watch::Sender<bool>,
     container_dns: ContainerDns,
     has_standby: bool,
-    watcher: Option<JoinHandle<()>>,
+    lifecycle: LifecycleHandle,
+    follower: Option<JoinHandle<()>>,
     proxy: Option<JoinHandle<()>>,
     plugin: Option<plugin::Running>,
 }
@@ -158,47 +161,77 @@ impl Prepared {
         let legacy = plugin.filter(|plugin| plugin.v2_multicast.is_none());
         let follows_docker = !settings.api.is_empty();
         let container_dns = ContainerDns::new(legacy.and(dns), follows_docker);
-        let finisher = Arc::new(Finisher::new(endpoints.clone(), settings, container_dns.clone()));
-        let watcher = follows_docker.then(|| {
-            let driver = driver_name(legacy.and_then(|plugin| plugin.mesh_socket.as_deref()));
-            let endpoints = endpoints.clone();
-            Arc::new(Watcher::new(endpoints, settings, Arc::clone(&finisher), driver))
-        });
-        let mut proxy = None;
-        if let Some(prepared) = self.proxy
-            && let Some(watcher) = &watcher
-        {
-            let tracker = watcher.tracker.clone();
-            let addresses = self.status.proxy.clone();
-            proxy = Some(prepared.start(settings, endpoints.clone(), tracker, addresses, stopped(&stop))?);
-        }
+
+        let host = Arc::new(DockerHost::new(
+            endpoints.clone(),
+            settings,
+            container_dns.clone(),
+        ));
+        let (lifecycle, inbox) = LifecycleHandle::new();
+        tokio::spawn(Lifecycle::new(Arc::clone(&host)).run(inbox));
+
         let cleanup = container_dns.clone().release_abandoned(endpoints.clone());
         tokio::spawn(until(stopped(&stop), cleanup));
+
         let mut running = Running {
             container_dns,
             has_standby: settings.standby,
-            watcher: None,
-            proxy,
+            lifecycle: lifecycle.clone(),
+            follower: None,
+            proxy: None,
             plugin: None,
             stop,
         };
-        if let Some(watcher) = &watcher {
-            running.watcher = Some(tokio::spawn(Arc::clone(watcher).run()));
+
+        if let Some(prepared) = self.proxy.filter(|_| follows_docker) {
+            let addresses = self.status.proxy.clone();
+            let stop = stopped(&running.stop);
+            running.proxy =
+                Some(prepared.start(settings, endpoints.clone(), lifecycle.clone(), addresses, stop)?);
         }
+
+        let (network_checked, first_check) = oneshot::channel();
+        if follows_docker {
+            let keeper = legacy.and_then(|options| network_keeper(settings, options, &endpoints));
+            let follower = Follower::new(Arc::clone(&host), lifecycle.clone());
+            running.follower = Some(tokio::spawn(follower.run(keeper, network_checked)));
+        }
+
         if let Some(options) = plugin {
             let report = plugin::report(options, endpoints.settings());
             self.status.plugin.send_replace(Some(report));
-            let stop = &running.stop;
-            let started = plugin::start(settings, options, self.sockets, endpoints, finisher, stop);
+
+            let containers = Containers { host, lifecycle };
+            let started = plugin::start(
+                settings,
+                options,
+                self.sockets,
+                endpoints,
+                containers,
+                &running.stop,
+            );
             running.plugin = Some(started.await?);
         }
-        if let Some(watcher) = watcher
-            && legacy.is_some()
-        {
-            plugin::wait_for_network(watcher).await;
+
+        if follows_docker && legacy.is_some() {
+            plugin::wait_for_network(first_check).await;
         }
+
         Ok(running)
     }
+}
+
+/// Returns the keeper of the Docker network `weave`; `None` if that network is not to be created.
+fn network_keeper(settings: &Settings, options: &PluginOptions, endpoints: &Endpoints) -> Option<Keeper> {
+    let subnet = endpoints.settings().default_subnet?;
+    let driver = driver_name(Some(options.mesh_socket.as_deref()?));
+
+    Some(Keeper::new(
+        settings.api.clone(),
+        driver,
+        subnet,
+        settings.paths.run_dir.clone(),
+    ))
 }
 
 impl Status {
@@ -228,8 +261,10 @@ impl Running {
         if !self.stop.send_replace(true) {
             self.container_dns.leave_guards();
         }
-        if let Some(watcher) = &self.watcher {
-            watcher.abort();
+
+        self.lifecycle.send(Event::Stopping);
+        if let Some(follower) = &self.follower {
+            follower.abort();
         }
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_endpoints::Endpoints;
@@ -17,19 +17,19 @@ use weave_sockets::{Claim, Key};
 use weave_types::unix_socket::{self, Access};
 
 use super::{DOCKER_TIMEOUT, Settings, check_docker, inherited, stopped, until};
+use crate::lifecycle::LifecycleHandle;
 use crate::options::{PluginOptions, driver_name};
 use crate::plugin::backlog::{Backlog, Restarter};
-use crate::plugin::driver::{Driver, DriverScope, Plugin};
-use crate::plugin::finishing::Finisher;
+use crate::plugin::driver::{Containers, Driver, DriverScope, Plugin};
 use crate::plugin::record::PluginRecord;
-use crate::plugin::starting::Starts;
 use crate::plugin::{network, server};
-use crate::watcher::Watcher;
 
 /// Time limit for Docker to create the network `weave` before the daemon reports readiness.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(20);
 /// The same limit if a service manager waits for the daemon, as Docker may be waiting too.
 const SHORT_NETWORK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a daemon that stops waits for starting containers.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the daemon looks for work that the standby process has left.
 const BACKLOG_INTERVAL: Duration = Duration::from_secs(2);
 /// Permissions of the sockets: root and the group chosen by an administrator.
@@ -60,7 +60,7 @@ pub(super) struct Socket {
 /// Running plugins.
 pub(super) struct Running {
     tasks: JoinSet<()>,
-    starts: Starts,
+    lifecycle: LifecycleHandle,
 }
 
 /// Checks that Docker answers, if the user has requested the plugin.
@@ -130,23 +130,22 @@ pub(super) async fn start(
     options: &PluginOptions,
     sockets: Vec<Socket>,
     endpoints: Endpoints,
-    finisher: Arc<Finisher>,
+    containers: Containers,
     stop: &watch::Sender<bool>,
 ) -> anyhow::Result<Running> {
     let paths = settings.paths.clone();
+    let lifecycle = containers.lifecycle.clone();
     let mesh = driver_name(options.mesh_socket.as_deref());
     let plugin = Arc::new(Plugin {
         backend: endpoints,
         backlog: Backlog::new(&paths.data_dir),
         docker: settings.api.clone(),
         drivers: vec![driver_name(options.socket.as_deref()), mesh.clone()],
-        networks: Arc::clone(&finisher.networks),
+        networks: Arc::clone(&containers.host.networks),
         changes: Default::default(),
         promised: Default::default(),
-        multicast_routes: Default::default(),
-        starts: Default::default(),
         v2_multicast: options.v2_multicast,
-        finisher: Some(finisher),
+        containers: Some(containers),
     });
     plugin.catch_up().await;
     let mut tasks = JoinSet::new();
@@ -190,9 +189,8 @@ pub(super) async fn start(
     }
     // A full or broken disk may have kept the standby process from recording a refusal.
     let may_have_refused = super::standby::has_networks(&paths.data_dir);
-    let starts = plugin.starts.clone();
     tasks.spawn(until(stopped(stop), follow_backlog(plugin, may_have_refused)));
-    Ok(Running { tasks, starts })
+    Ok(Running { tasks, lifecycle })
 }
 
 /// Does the work that was left while the daemon was unavailable, which also happens when it is only slow.
@@ -209,10 +207,8 @@ async fn follow_backlog(plugin: Arc<Plugin<Endpoints>>, mut has_refused: bool) {
     }
 }
 
-/// Has Docker create the network `weave`, and waits for that for a limited time.
-pub(super) async fn wait_for_network(watcher: Arc<Watcher>) {
-    // The task outlives the wait: Docker would finish a cancelled request, and the next one would collide with it.
-    let creating = tokio::spawn(async move { watcher.ensure_network().await });
+/// Waits for a limited time until Docker has created the network `weave`.
+pub(super) async fn wait_for_network(creating: oneshot::Receiver<()>) {
     let message = "Docker is slow to create the network; continuing without waiting";
     if inherited::is_awaited() {
         if timeout(SHORT_NETWORK_TIMEOUT, creating).await.is_err() {
@@ -228,7 +224,9 @@ impl Running {
     /// Waits until the pending calls are answered.
     pub(super) async fn stop(self) {
         self.tasks.join_all().await;
-        self.starts.wait().await;
+
+        // Without this daemon, the containers that are starting would fail.
+        let _ = timeout(STOP_TIMEOUT, self.lifecycle.wait_for_starts()).await;
     }
 }
 

@@ -14,10 +14,10 @@ use weave_linux::{Netns, bridge, mac_text, ps};
 
 use super::{DOCKER_TIMEOUT, Settings, check_docker, is_awaited};
 use crate::engine::Engine;
+use crate::lifecycle::LifecycleHandle;
 use crate::options::Run;
 use crate::proxy::{self, ContainerAddress, DnsSettings, InheritedSocket, Proxy, ProxyListeners};
 use crate::tls::acceptor;
-use crate::tracker::Tracker;
 use crate::wait_directories::WaitDirectories;
 
 /// Time limit for Docker's reply at start if a service manager waits for the daemon, as Docker may be waiting too.
@@ -127,7 +127,7 @@ impl Prepared {
         self,
         settings: &Settings,
         endpoints: Endpoints,
-        tracker: Tracker,
+        lifecycle: LifecycleHandle,
         addresses: watch::Sender<Option<Vec<String>>>,
         stop: impl Future<Output = ()> + Send + 'static,
     ) -> anyhow::Result<JoinHandle<()>> {
@@ -153,7 +153,7 @@ impl Prepared {
                 directories: self.directories,
                 rewrite_inspect: options.rewrite_inspect,
             },
-            tracker,
+            lifecycle,
             nameserver: Box::new(move || Box::pin(nameserver(for_names.clone(), docker_bridge.clone()))),
             find_address: Box::new(move |pid| Box::pin(find_address(endpoints.clone(), pid))),
         });

@@ -156,10 +156,8 @@ pub async fn serve(
             networks: Arc::new(Networks::load(data_dir.join(FILE_NAME))),
             changes: Default::default(),
             promised: Default::default(),
-            multicast_routes: Default::default(),
-            starts: Default::default(),
             v2_multicast: None,
-            finisher: None,
+            containers: None,
         })
     };
     let router = server::router(plugin, Driver::at(path, has_ipam));

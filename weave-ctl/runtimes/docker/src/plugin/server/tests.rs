@@ -80,10 +80,8 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
         networks: Arc::new(Networks::default()),
         changes: Default::default(),
         promised: Default::default(),
-        multicast_routes: Default::default(),
-        starts: Default::default(),
         v2_multicast: None,
-        finisher: None,
+        containers: None,
     });
     move || plugin.clone()
 }

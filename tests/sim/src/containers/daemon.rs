@@ -1,0 +1,635 @@
+//! Model of the daemon around the tracker: executes its actions against the simulated kernel and engine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use rand::RngExt as _;
+use weave_containers::{
+    Action, Answer, CallId, ContainerChange, ContainerId, ContainerNetwork, ContainerStatus,
+    ContainerTracker, EndpointId, Event, Failure, FailureKind, JoiningContainer, Restriction,
+    RunningContainer, StartOutcome, StartStep, TrackerConfig, UpdateOutcome, UpdateStep,
+};
+use weave_names::containers;
+use weave_names::entry::{NameScope, Tags};
+use weave_names::zone::{self, Zone};
+use weave_types::Now;
+
+use super::engine::{Attachment, Generation, POLL, Phase};
+use super::{Happening, Host};
+
+/// Time limit of a request to the engine's API.
+const API_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// State that a crash destroys.
+pub(super) struct Daemon {
+    pub(super) tracker: ContainerTracker,
+    pub(super) zone: Zone,
+    is_connected: bool,
+    /// Time at which the latest event arrives. Later ones cannot overtake it.
+    last_delivery: Now,
+    /// Calls that wait for their answer.
+    pub(super) calls: BTreeSet<CallId>,
+    /// Endpoints for which the engine is delayed.
+    pub(super) leases: BTreeSet<EndpointId>,
+    /// Main process that the update of each container has inspected.
+    pub(super) inspected: BTreeMap<ContainerId, u32>,
+    /// Containers that WeaveDNS knows as clients.
+    pub(super) dns_clients: BTreeSet<ContainerId>,
+    /// Runs, by their main process, whose DNS servers have been told their container.
+    pub(super) identified_servers: BTreeSet<u32>,
+    /// Main process of each container at the previous scan of the files.
+    scanned: BTreeMap<ContainerId, u32>,
+    pub(super) shown_problems: BTreeSet<ContainerId>,
+    pub(super) shown_failures: BTreeSet<ContainerId>,
+}
+
+/// Step in progress.
+pub(super) struct Step {
+    work: Work,
+    began: Now,
+}
+
+#[derive(Clone)]
+enum Work {
+    Start(EndpointId, StartStep),
+    Update(ContainerId, UpdateStep),
+    List,
+    Scan(Vec<ContainerId>),
+}
+
+fn failed_update(kind: FailureKind) -> UpdateOutcome {
+    let reason = "injected".to_owned();
+
+    UpdateOutcome::Failed(Failure { kind, reason })
+}
+
+fn directory_of(id: &ContainerId) -> Option<PathBuf> {
+    Some(PathBuf::from(format!("/docker/containers/{id}")))
+}
+
+impl Host {
+    fn daemon(&mut self) -> &mut Daemon {
+        self.daemon.as_mut().expect("only a running daemon acts")
+    }
+
+    pub(super) fn start_daemon(&mut self) {
+        let config = TrackerConfig {
+            follows_engine: true,
+            epoch: Duration::from_secs(1_800_000_000),
+        };
+
+        let mut zone = Zone::default();
+        zone.awaits_docker = true;
+
+        self.daemon = Some(Daemon {
+            tracker: ContainerTracker::new(self.now, config, self.disk.clone()),
+            zone,
+            is_connected: false,
+            last_delivery: self.now,
+            calls: BTreeSet::new(),
+            leases: BTreeSet::new(),
+            inspected: BTreeMap::new(),
+            dns_clients: BTreeSet::new(),
+            identified_servers: BTreeSet::new(),
+            scanned: BTreeMap::new(),
+            shown_problems: BTreeSet::new(),
+            shown_failures: BTreeSet::new(),
+        });
+
+        for index in 0..self.containers.len() {
+            self.await_description(index);
+        }
+        self.publish_names();
+        self.connect();
+    }
+
+    /// Ends the daemon. The kernel keeps its filters, the disk its records, and the standby process its DNS sockets.
+    fn crash(&mut self) {
+        self.log(format_args!("the daemon crashes"));
+        self.daemon = None;
+        self.daemon_number += 1;
+        self.steps.clear();
+
+        for index in 0..self.containers.len() {
+            self.containers[index].proxy_call = None;
+            let Some(run) = &mut self.containers[index].run else {
+                continue;
+            };
+
+            run.is_disturbed |= run.phase != Phase::Running;
+            match (run.call, run.phase) {
+                (Some(_), Phase::Join) => self.end_run(index),
+                // Docker ignores the failure of any other call.
+                (Some(_), _) => self.next_phase(index),
+                (None, _) => {}
+            }
+        }
+
+        let pause = Duration::from_millis(self.rng.random_range(1..4000));
+        self.schedule(pause, Happening::StartDaemon);
+    }
+
+    pub(super) fn connect(&mut self) {
+        if self.is_api_silent() {
+            self.schedule(Duration::from_secs(1), Happening::Connect(self.daemon_number));
+            return;
+        }
+
+        self.daemon().is_connected = true;
+        let running = self.running_ids();
+        self.deliver(Event::EngineConnected { running });
+    }
+
+    pub(super) fn disconnect(&mut self) {
+        if self.daemon.as_ref().is_some_and(|daemon| daemon.is_connected) {
+            self.deliver(Event::EngineDisconnected);
+            self.daemon().is_connected = false;
+            self.schedule(Duration::from_secs(1), Happening::Connect(self.daemon_number));
+        }
+    }
+
+    /// Sends an event of the engine, unless it is lost.
+    pub(super) fn emit(&mut self, index: usize, change: ContainerChange) {
+        let is_connected = self.daemon.as_ref().is_some_and(|daemon| daemon.is_connected);
+
+        if is_connected && !self.rng.random_bool(self.faults.lost_event) {
+            let id = self.containers[index].id.clone();
+            self.deliver(Event::Container { id, change });
+        }
+    }
+
+    fn deliver(&mut self, event: Event) {
+        let arrival = self.now + self.delay();
+        let daemon = self.daemon();
+        daemon.last_delivery = daemon.last_delivery.max(arrival);
+
+        let delay = daemon.last_delivery - self.now;
+        self.schedule(delay, Happening::Deliver(self.daemon_number, event));
+    }
+
+    pub(super) fn call(&mut self, call: CallId, event: Event) {
+        self.daemon().calls.insert(call);
+        self.tell(event);
+    }
+
+    pub(super) fn announce_proxy_start(&mut self, index: usize) {
+        if self.daemon.is_none() {
+            return;
+        }
+
+        let call = CallId(self.number());
+        let container = self.containers[index].id.clone();
+        self.containers[index].proxy_call = Some(call);
+
+        self.call(call, Event::ProxyStart { call, container });
+    }
+
+    pub(super) fn is_engine_delayed(&self, index: usize) -> bool {
+        let both = self.daemon.as_ref().zip(self.containers[index].port());
+
+        both.is_some_and(|(daemon, port)| daemon.leases.contains(&port.endpoint))
+    }
+
+    /// Tells WeaveDNS of a port whose container is not described yet, as `weave-endpoints` does.
+    pub(super) fn await_description(&mut self, index: usize) {
+        let container = &self.containers[index];
+
+        if let Some(daemon) = &mut self.daemon
+            && let Some(port) = container.port().filter(|port| !port.is_described)
+        {
+            let clients = &mut daemon.zone.containers;
+            clients.await_description(port.endpoint.as_str(), container.address.into());
+        }
+    }
+
+    pub(super) fn delete_endpoint(&mut self, endpoint: EndpointId) {
+        if let Some(daemon) = &mut self.daemon {
+            daemon.zone.containers.set(endpoint.as_str(), None);
+            self.publish_names();
+            self.tell(Event::EndpointLeft(endpoint));
+        }
+    }
+
+    fn publish_names(&mut self) {
+        let named = self
+            .containers
+            .iter()
+            .filter(|container| container.port().is_some_and(|port| port.has_name));
+        let answers = named
+            .map(|container| zone::Answer {
+                addr: Some(container.address),
+                ipv6: None,
+                origin: crate::name(0),
+                local: true,
+                reachable: true,
+                scope: NameScope::of(container.project),
+                tags: Tags::default(),
+            })
+            .collect();
+
+        self.daemon().zone.set("db.weave.local.", answers);
+    }
+
+    /// Passes an event to the tracker, if the daemon runs, and performs the actions.
+    pub(super) fn tell(&mut self, event: Event) {
+        self.log(format_args!("  <- {event:?}"));
+        let Some(daemon) = &mut self.daemon else {
+            return;
+        };
+
+        daemon.tracker.handle(self.now, event);
+        let (answers, others): (Vec<Action>, Vec<Action>) = daemon
+            .tracker
+            .take_actions()
+            .into_iter()
+            .partition(|action| matches!(action, Action::Answer { .. }));
+
+        // An answer makes the engine go on, which leads to further events.
+        for action in others.into_iter().chain(answers) {
+            self.log(format_args!("  -> {action:?}"));
+            self.perform(action);
+        }
+    }
+
+    fn perform(&mut self, action: Action) {
+        match action {
+            Action::Start { endpoint, step } => self.begin(Work::Start(endpoint, step)),
+            Action::Update { container, step } => self.begin(Work::Update(container, step)),
+            Action::ListContainers => self.begin(Work::List),
+            Action::ScanFiles(directories) => self.begin(Work::Scan(directories.into_keys().collect())),
+            Action::EndStart(ended) => {
+                self.daemon().leases.remove(&ended);
+                self.steps
+                    .retain(|_, step| !matches!(&step.work, Work::Start(endpoint, _) if *endpoint == ended));
+            }
+            Action::EndUpdate(ended) => {
+                self.daemon().inspected.remove(&ended);
+                self.steps
+                    .retain(|_, step| !matches!(&step.work, Work::Update(id, _) if *id == ended));
+            }
+            Action::Save {
+                container,
+                saved: Some(saved),
+            } => drop(self.disk.insert(container, saved)),
+            Action::Save {
+                container,
+                saved: None,
+            } => drop(self.disk.remove(&container)),
+            Action::ReleaseQueries => self.daemon().zone.awaits_docker = false,
+            Action::ShowRuleProblem { container, problem } => {
+                include(&mut self.daemon().shown_problems, container, problem.is_some());
+            }
+            Action::ShowFailure { container, failure } => {
+                include(&mut self.daemon().shown_failures, container, failure.is_some());
+            }
+            Action::Answer { call, answer } => self.on_answer(call, &answer),
+            Action::BeginStart(_) | Action::ConnectNow | Action::SetReady { .. } => {}
+        }
+    }
+
+    fn on_answer(&mut self, call: CallId, answer: &Answer) {
+        assert!(self.daemon().calls.remove(&call), "{call:?} was answered twice");
+
+        for index in 0..self.containers.len() {
+            let container = &mut self.containers[index];
+            container.proxy_call.take_if(|own| *own == call);
+
+            if container.run.as_ref().is_some_and(|run| run.call == Some(call)) {
+                match answer {
+                    Answer::Join(Err(_)) => self.end_run(index),
+                    _ => self.next_phase(index),
+                }
+            }
+        }
+    }
+
+    fn begin(&mut self, work: Work) {
+        let number = self.number();
+        self.steps.insert(
+            number,
+            Step {
+                work,
+                began: self.now,
+            },
+        );
+
+        let delay = self.delay();
+        self.schedule(delay, Happening::Execute(number));
+    }
+
+    /// Ends a step, unless it has been cancelled or has to wait. The daemon may crash just before or after its effect.
+    pub(super) fn execute(&mut self, number: u64) {
+        let Some(step) = self.steps.remove(&number) else {
+            return;
+        };
+
+        let crashes = self.steps_until_crash == Some(0);
+        if crashes {
+            self.steps_until_crash = None;
+
+            if self.rng.random_bool(0.5) {
+                self.crash();
+                return;
+            }
+        }
+
+        let has_timed_out = self.now > step.began + API_TIMEOUT;
+        let event = self.attempt(step.work.clone(), has_timed_out);
+
+        match event {
+            _ if crashes => self.crash(),
+            Some(event) => {
+                self.steps_until_crash = self.steps_until_crash.map(|steps| steps - 1);
+                self.tell(event);
+            }
+            None => {
+                let pause = if self.is_api_silent() { POLL * 10 } else { POLL };
+                self.steps.insert(number, step);
+                self.schedule(pause, Happening::Execute(number));
+            }
+        }
+    }
+
+    /// Returns the result of a step; `None` if it has to wait.
+    fn attempt(&mut self, work: Work, has_timed_out: bool) -> Option<Event> {
+        match work {
+            Work::Start(endpoint, step) => {
+                let outcome = self.start_step(&endpoint, &step)?;
+                Some(Event::StartStepFinished { endpoint, outcome })
+            }
+            Work::Update(container, step) => {
+                let timed_out = has_timed_out.then(|| failed_update(FailureKind::EngineSilent));
+                let outcome = self.update_step(&container, &step).or(timed_out)?;
+                Some(Event::UpdateStepFinished { container, outcome })
+            }
+            Work::List if self.is_api_silent() => has_timed_out.then_some(Event::Listed(None)),
+            Work::List => Some(Event::Listed(Some(self.list()))),
+            Work::Scan(ids) => Some(Event::FilesScanned(self.scan(ids))),
+        }
+    }
+
+    fn scan(&mut self, ids: Vec<ContainerId>) -> Vec<ContainerId> {
+        let mut changed = Vec::new();
+
+        for id in ids {
+            if let Some(pid) = self.running_pid(&id)
+                && self.daemon().scanned.insert(id.clone(), pid) != Some(pid)
+            {
+                changed.push(id);
+            }
+        }
+
+        changed
+    }
+
+    fn running_pid(&self, id: &ContainerId) -> Option<u32> {
+        let run = self.containers[self.index_of(id)?].run.as_ref()?;
+
+        (run.phase == Phase::Running).then_some(run.pid)
+    }
+
+    fn start_step(&mut self, endpoint: &EndpointId, step: &StartStep) -> Option<StartOutcome> {
+        let failure = Some(StartOutcome::Failed("injected".to_owned()));
+        let has_endpoint = |index: &usize| {
+            self.containers[*index]
+                .port()
+                .is_some_and(|port| port.endpoint == *endpoint)
+        };
+        let index = (0..self.containers.len())
+            .find(has_endpoint)
+            .expect("a start has outlived its endpoint");
+
+        // Releasing the lease cannot fail.
+        let fails = *step != StartStep::ResumeEngine && self.rng.random_bool(self.faults.failed_step);
+        let needs_api = matches!(step, StartStep::ListStopped | StartStep::Label { saved: None });
+
+        if fails || (needs_api && self.is_api_silent()) {
+            self.note_failure(index, step);
+            return failure;
+        }
+
+        let has_rules = self.has_rules();
+        let has_sandbox = self
+            .containers
+            .iter()
+            .any(|other| other.is_sandbox && !other.is_reported_running());
+        let container = &mut self.containers[index];
+        let run = container.run.as_mut().unwrap();
+        let port = run.port.as_mut().unwrap();
+        let daemon = self.daemon.as_mut().unwrap();
+
+        match step {
+            StartStep::Identify { .. } => {
+                return Some(StartOutcome::Identified(JoiningContainer {
+                    id: container.id.clone(),
+                    directory: directory_of(&container.id),
+                    labels: BTreeMap::new(),
+                    is_sandbox: container.is_sandbox,
+                    has_rate: container.has_rate,
+                    is_running: false,
+                    has_namespace: run.has_namespace,
+                }));
+            }
+            StartStep::ListStopped => return Some(StartOutcome::StoppedSandboxes(has_sandbox)),
+            StartStep::Label { .. } => {
+                port.is_labelled = true;
+                run.needs_protection = container.is_sandbox || (container.is_selected && self.has_policy);
+
+                let restriction = if run.needs_protection {
+                    Restriction::Restricted
+                } else {
+                    Restriction::Open
+                };
+                return Some(StartOutcome::Labelled(restriction));
+            }
+            StartStep::Guard if !run.has_namespace => return failure,
+            StartStep::Guard => run.has_guard = true,
+            StartStep::DelayEngine => drop(daemon.leases.insert(endpoint.clone())),
+            StartStep::ResumeEngine => drop(daemon.leases.remove(endpoint)),
+            StartStep::HideInterface => port.is_hidden = true,
+            StartStep::RevealInterface => port.is_hidden = false,
+            StartStep::WaitForEngine if run.phase != Phase::OpenNamespaceFile && !port.has_arrived => {
+                return None;
+            }
+            StartStep::WaitForInterfaces if !port.has_arrived => return None,
+            StartStep::FilterPendingInterfaces | StartStep::AdmitOtherInterfaces => {
+                run.is_other_filtered |= has_rules && run.has_other_interface;
+            }
+            StartStep::ServeDns => run.has_dns_redirect |= run.has_namespace,
+            _ => {}
+        }
+
+        Some(StartOutcome::Done)
+    }
+
+    fn note_failure(&mut self, index: usize, step: &StartStep) {
+        let run = self.containers[index].run.as_mut().unwrap();
+        run.is_disturbed = true;
+
+        // A container without labels may be one that a policy selects. An older engine hides the namespace of a container
+        // that it doesn't name, which `weave doctor` reports.
+        match step {
+            StartStep::Label { .. } => run.needs_protection = run.joined_with_rules,
+            StartStep::Identify { .. } => {
+                run.needs_protection = run.joined_with_rules && self.generation == Generation::Docker28;
+            }
+            _ => {}
+        }
+    }
+
+    fn update_step(&mut self, id: &ContainerId, step: &UpdateStep) -> Option<UpdateOutcome> {
+        // The other steps only change the daemon's memory.
+        let can_fail = !matches!(
+            step,
+            UpdateStep::Report(_) | UpdateStep::EndRun | UpdateStep::Forget | UpdateStep::DescribeDnsClient
+        );
+
+        if can_fail && self.rng.random_bool(self.faults.failed_step) {
+            let kind = if *step == UpdateStep::Attach {
+                FailureKind::Stranded
+            } else {
+                FailureKind::Other
+            };
+            return Some(failed_update(kind));
+        }
+
+        match step {
+            UpdateStep::Inspect { saved } => return self.inspect(id, saved.is_some()),
+            UpdateStep::CheckRun => return self.check_run(id),
+            UpdateStep::Report(ContainerStatus::Running) | UpdateStep::Forget => {}
+            UpdateStep::Report(_) => self.remove_names(id),
+            UpdateStep::EndRun => self.set_dns_client(id, false),
+            UpdateStep::DescribeDnsClient => self.set_dns_client(id, true),
+            _ => match self.inspected_run(id) {
+                Some(index) => self.change_run(index, step),
+                None => return Some(failed_update(FailureKind::Other)),
+            },
+        }
+
+        Some(UpdateOutcome::Done)
+    }
+
+    /// Returns the index of a container if the run that its update has inspected still goes on.
+    fn inspected_run(&mut self, id: &ContainerId) -> Option<usize> {
+        let pid = self.running_pid(id)?;
+
+        self.index_of(id)
+            .filter(|_| self.daemon().inspected.get(id) == Some(&pid))
+    }
+
+    fn inspect(&mut self, id: &ContainerId, reads_files: bool) -> Option<UpdateOutcome> {
+        let is_in_files = reads_files && self.running_pid(id).is_some();
+        if self.is_api_silent() && !is_in_files {
+            return None;
+        }
+
+        let Some(index) = self.index_of(id) else {
+            return Some(UpdateOutcome::Missing);
+        };
+
+        let container = &self.containers[index];
+        let run = match &container.run {
+            Some(_) if container.is_locked() => return None,
+            Some(run) => run,
+            None => return Some(UpdateOutcome::Stopped),
+        };
+
+        let network = ContainerNetwork {
+            endpoints: run.port.iter().map(|port| port.endpoint.clone()).collect(),
+            has_docker_network: true,
+            has_attachment: run.is_attached,
+            has_abandoned_guard: run.has_guard && run.port.is_none(),
+            ..ContainerNetwork::default()
+        };
+        let found = RunningContainer {
+            name: id.to_string(),
+            pid: run.pid,
+            directory: directory_of(id),
+            is_sandbox: container.is_sandbox,
+            waits_for_weave: run.attachment == Attachment::Proxy,
+            network: (run.phase == Phase::Running).then_some(network),
+            ..RunningContainer::default()
+        };
+
+        self.daemon().inspected.insert(id.clone(), found.pid);
+        Some(UpdateOutcome::Running(Box::new(found)))
+    }
+
+    fn check_run(&mut self, id: &ContainerId) -> Option<UpdateOutcome> {
+        let pid = self.running_pid(id);
+        let inspected = self.daemon().inspected.get(id).copied();
+
+        if inspected.is_some() && inspected != pid {
+            return Some(UpdateOutcome::Stopped);
+        }
+
+        if self.is_api_silent() {
+            return None;
+        }
+
+        Some(pid.map_or(UpdateOutcome::Stopped, |_| UpdateOutcome::Done))
+    }
+
+    fn remove_names(&mut self, id: &ContainerId) {
+        if let Some(index) = self.index_of(id)
+            && let Some(port) = self.containers[index]
+                .run
+                .as_mut()
+                .and_then(|run| run.port.as_mut())
+        {
+            port.has_name = false;
+            self.publish_names();
+        }
+    }
+
+    fn set_dns_client(&mut self, id: &ContainerId, is_known: bool) {
+        let project = self
+            .index_of(id)
+            .map_or("", |index| self.containers[index].project);
+        let client = is_known.then(|| containers::Container {
+            id: id.to_string(),
+            scope: NameScope::of(project),
+            ..containers::Container::default()
+        });
+
+        let daemon = self.daemon();
+        daemon.zone.containers.set(id.as_str(), client);
+        include(&mut daemon.dns_clients, id.clone(), is_known);
+    }
+
+    fn change_run(&mut self, index: usize, step: &UpdateStep) {
+        let container = &mut self.containers[index];
+        let run = container.run.as_mut().unwrap();
+        let daemon = self.daemon.as_mut().unwrap();
+
+        match step {
+            UpdateStep::CloseInterfaces => run.has_guard = true,
+            UpdateStep::Attach => run.is_attached = true,
+            UpdateStep::ServeDns(_) => {
+                run.has_dns_redirect = true;
+                daemon.identified_servers.insert(run.pid);
+            }
+            UpdateStep::DescribeEndpoint(endpoint) => {
+                let port = run.port.as_mut().unwrap();
+                port.is_labelled = true;
+                port.is_described = true;
+                port.has_name = true;
+
+                container.was_confined |= container.is_sandbox;
+                daemon.zone.containers.mark_described(endpoint.as_str());
+                self.publish_names();
+            }
+            UpdateStep::Kill { .. } => self.kill(index),
+            _ => {}
+        }
+    }
+}
+
+fn include(set: &mut BTreeSet<ContainerId>, id: ContainerId, is_included: bool) {
+    if is_included {
+        set.insert(id);
+    } else {
+        set.remove(&id);
+    }
+}

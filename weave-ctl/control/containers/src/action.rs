@@ -1,0 +1,105 @@
+//! Outputs of the tracker.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use crate::{CallId, ContainerId, EndpointId, Failure, JoinRequest, SavedContainer, StartStep, UpdateStep};
+
+/// Something that the tracker's owner has to do.
+///
+/// Steps, lists and scans run in the background, and each ends with an event. All other actions take effect at once, in
+/// their order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Announces the steps for this call `Join`.
+    BeginStart(JoinRequest),
+    /// Runs one step of an endpoint's start.
+    Start { endpoint: EndpointId, step: StartStep },
+    /// Releases what a start has held. A step that is still running is cancelled, and has no event.
+    EndStart(EndpointId),
+    /// Runs one step of a container's update.
+    Update {
+        container: ContainerId,
+        step: UpdateStep,
+    },
+    /// Releases what an update has held. A step that is still running is cancelled, and has no event.
+    EndUpdate(ContainerId),
+
+    /// Asks the API for all containers.
+    ListContainers,
+    /// Looks for changes in these directories of containers, since the previous scan.
+    ScanFiles(BTreeMap<ContainerId, PathBuf>),
+    /// Connects to the engine without the usual pause.
+    ConnectNow,
+
+    /// Saves the facts about a container, or deletes them.
+    Save {
+        container: ContainerId,
+        saved: Option<SavedContainer>,
+    },
+    /// Tells WeaveDNS whether a container is ready for clients.
+    SetReady { container: ContainerId, is_ready: bool },
+    /// Lets WeaveDNS answer the queries that it has held since the daemon's start.
+    ReleaseQueries,
+
+    /// Replaces what `weave doctor` says about a container's rules.
+    ShowRuleProblem {
+        container: ContainerId,
+        problem: Option<RuleProblem>,
+    },
+    /// Replaces what `weave doctor` says about a container's latest update.
+    ShowFailure {
+        container: ContainerId,
+        failure: Option<Failure>,
+    },
+
+    /// Answers a call.
+    Answer { call: CallId, answer: Answer },
+}
+
+/// Answer to a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// What the caller has waited for has happened.
+    Done,
+    Join(Result<Admission, Refusal>),
+    /// Whether a container that was started through the API proxy has been attached, or else the reason.
+    Attachment(Result<(), String>),
+}
+
+/// Permission for Docker to connect a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Admission {
+    /// Labels of the container; none if it could not be identified.
+    pub labels: BTreeMap<String, String>,
+    /// Whether this endpoint brings the multicast route. Docker fails if two endpoints of a container do.
+    pub has_multicast_route: bool,
+}
+
+/// Reason why a container must not start. Docker shows the text to the user.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("weave cannot apply the label weave.egress before the container starts: {0}")]
+    Unconfined(String),
+    #[error("weave cannot apply network policy before the container starts: {0}")]
+    Unprotected(String),
+    #[error("weave cannot apply the label weave.rate before the container starts: {0}")]
+    Unlimited(String),
+    #[error("Docker has not told weave whether this container has the label weave.egress; try again")]
+    UnknownLabels,
+    #[error("Docker has removed the container's interface while weave was preparing it; try again")]
+    Abandoned,
+}
+
+/// Fault in the rules of a running container. Each variant has the container's name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RuleProblem {
+    /// It has had rules, and has no interface of weave any more, so all its interfaces are closed.
+    CutOff(String),
+    /// It has the label `weave.egress`, but was started without weave.
+    LabelIgnored(String),
+    /// It is a sandbox with the capability `NET_RAW`.
+    RawSockets(String),
+    /// Docker lists it on a network of weave, but the interface is gone.
+    InterfaceLost(String),
+}

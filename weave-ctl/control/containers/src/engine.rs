@@ -1,0 +1,98 @@
+//! What the tracker knows about the engine as a whole, and the polling that makes up for missing events.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use weave_types::{Now, next_multiple};
+
+use crate::saved::data_root;
+
+/// Interval at which the list of containers is compared with the tracker's state, to find lost events.
+const LIST_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval at which the engine's files are checked while its API is silent.
+const SCAN_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Recurring request, of which at most one is in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Poll {
+    DueAt(Now),
+    InProgress,
+}
+
+impl Poll {
+    pub(crate) fn deadline(self) -> Option<Now> {
+        match self {
+            Self::DueAt(time) => Some(time),
+            Self::InProgress => None,
+        }
+    }
+
+    /// Begins the request if it is due. Returns whether it was.
+    pub(crate) fn begin_if_due(&mut self, now: Now) -> bool {
+        let is_due = self.deadline().is_some_and(|time| time <= now);
+        if is_due {
+            *self = Self::InProgress;
+        }
+
+        is_due
+    }
+}
+
+/// State of the engine.
+pub(crate) struct EngineState {
+    /// Whether the engine sends events. While it starts it doesn't, but it already starts containers.
+    pub(crate) is_connected: bool,
+    /// Whether the engine's files have been found to agree with its API since it connected.
+    pub(crate) is_verified: bool,
+    /// Whether a container has joined without being identified, so that the next list has to update all of them.
+    pub(crate) has_unidentified_start: bool,
+    /// Data directories in which the engine has kept containers.
+    pub(crate) data_roots: BTreeSet<PathBuf>,
+    pub(crate) list: Poll,
+    pub(crate) scan: Poll,
+}
+
+impl EngineState {
+    pub(crate) fn new(now: Now) -> Self {
+        Self {
+            is_connected: false,
+            is_verified: false,
+            has_unidentified_start: false,
+            data_roots: BTreeSet::new(),
+            list: Poll::DueAt(now),
+            scan: Poll::DueAt(now + SCAN_INTERVAL),
+        }
+    }
+
+    pub(crate) fn on_connected(&mut self, now: Now) {
+        self.is_connected = true;
+
+        // Containers may have been removed while no events arrived.
+        if self.list != Poll::InProgress {
+            self.list = Poll::DueAt(now);
+        }
+    }
+
+    pub(crate) fn on_disconnected(&mut self) {
+        self.is_connected = false;
+        self.is_verified = false;
+    }
+
+    pub(crate) fn on_listed(&mut self, now: Now) {
+        self.list = Poll::DueAt(next_multiple(now, LIST_INTERVAL));
+    }
+
+    pub(crate) fn on_scanned(&mut self, now: Now) {
+        self.scan = Poll::DueAt(now + SCAN_INTERVAL);
+    }
+
+    /// Remembers the data directory that contains the directory of a container.
+    pub(crate) fn note_directory(&mut self, directory: Option<&Path>) {
+        if let Some(root) = directory.and_then(data_root)
+            && !self.data_roots.contains(root)
+        {
+            self.data_roots.insert(root.to_owned());
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! The life cycle of Docker's containers, as a state machine without I/O.
+//!
+//! [`ContainerTracker`] decides what has to happen to each container, and in which order. Its owner passes it each
+//! [`Event`] with the current time, and carries out the [`Action`]s that result. The daemon does that with the kernel and
+//! the engine (`weave-docker`), and the simulator with a model of both (`weave-sim`).
+//!
+//! Work that takes time is a sequence of steps. The tracker asks for one step at a time, and gets its outcome as an event.
+//! There are two kinds of sequence:
+//!
+//! - A *start* ([`StartStep`]) runs while Docker connects a container to a network. It has to finish before the
+//!   container's first packet, and it may refuse the container.
+//! - An *update* ([`UpdateStep`]) inspects a container, and brings its interfaces and names in line with what it finds.
+//!   Every event about a container leads to one, so a lost or late event only delays the result.
+//!
+//! # Invariants
+//!
+//! - A container with network rules, or with unknown labels on a host that has rules, has no open interface.
+//! - WeaveDNS takes a container's queries from its first packet, and answers them only once it knows the container.
+//! - Every call gets exactly one answer, unless its caller withdraws it.
+//! - Nothing remains of a container after its removal.
+
+#![forbid(unsafe_code)]
+
+mod action;
+mod container;
+mod engine;
+mod event;
+mod id;
+mod saved;
+mod start;
+mod tracker;
+mod update;
+
+pub use action::{Action, Admission, Answer, Refusal, RuleProblem};
+pub use event::{ContainerChange, ContainerList, Event, JoinRequest};
+pub use id::{CallId, ContainerId, EndpointId};
+pub use saved::{ImageConfig, SavedContainer, StopSettings};
+pub use start::{JoiningContainer, Restriction, StartOutcome, StartStep};
+pub use tracker::{ContainerTracker, TrackerConfig};
+pub use update::{
+    ContainerNetwork, ContainerStatus, Failure, FailureKind, RunningContainer, UpdateOutcome, UpdateStep,
+};

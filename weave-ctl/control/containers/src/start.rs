@@ -1,0 +1,519 @@
+//! The start of an endpoint: all that has to happen between Docker's call `Join` and the container's first packet
+//! (control.md 6.9).
+//!
+//! `Join` is the last call that can refuse a container, but Docker adds its own interfaces only afterwards. How weave gets
+//! ahead of those depends on the engine's [`StartOrder`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use weave_types::Now;
+
+use crate::{
+    Action, Admission, Answer, CallId, ContainerId, EndpointId, JoinRequest, Refusal, SavedContainer,
+};
+
+/// Time after which Docker is taken to have abandoned a start.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Step of a start. Unless noted otherwise, its outcome is [`StartOutcome::Done`] or [`StartOutcome::Failed`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StartStep {
+    /// Finds the container in the engine's files, because the API doesn't describe one that is starting.
+    ///
+    /// Succeeds with [`StartOutcome::Identified`].
+    Identify {
+        data_roots: BTreeSet<PathBuf>,
+    },
+    /// Asks the API whether any stopped container is a sandbox. Succeeds with [`StartOutcome::StoppedSandboxes`].
+    ListStopped,
+    /// Gives the port the labels and the bandwidth limit of its container, and waits until they are enforced.
+    ///
+    /// Without `saved`, the image comes from the API. Succeeds with [`StartOutcome::Labelled`].
+    Label {
+        saved: Option<SavedContainer>,
+    },
+    /// Closes all interfaces inside the container that have no filter yet.
+    Guard,
+    /// Makes the engine wait when it opens the file for the namespace, until [`Self::ResumeEngine`] or the daemon's end.
+    DelayEngine,
+    /// Renames the container's end of the interface, so that the start fails unless [`Self::RevealInterface`] follows.
+    HideInterface,
+    /// Creates `docker_gwbridge` in a suitable subnet, before Docker does.
+    PrepareGatewayBridge,
+    /// Waits until the engine has run into [`Self::DelayEngine`].
+    WaitForEngine,
+    /// Filters the interfaces that Docker has created for the container, but not yet moved into it.
+    FilterPendingInterfaces,
+    /// Redirects the container's DNS queries to WeaveDNS, which holds them until an update describes the container.
+    ServeDns,
+    RevealInterface,
+    ResumeEngine,
+    /// Waits until Docker has set up the container's interfaces.
+    WaitForInterfaces,
+    /// Filters the interfaces that the container has besides weave's, and opens them in its guard.
+    AdmitOtherInterfaces,
+    /// Completes the container's addresses, routes and hosts file.
+    Configure,
+}
+
+/// Result of a [`StartStep`].
+#[derive(Clone, Debug)]
+pub enum StartOutcome {
+    Done,
+    /// The step has failed for this reason.
+    Failed(String),
+    Identified(JoiningContainer),
+    /// Whether any stopped container is a sandbox.
+    StoppedSandboxes(bool),
+    Labelled(Restriction),
+}
+
+/// Container that joins a network, as the engine's files describe it.
+#[derive(Clone, Debug)]
+pub struct JoiningContainer {
+    pub id: ContainerId,
+    /// The engine's directory for this container.
+    pub directory: Option<PathBuf>,
+    pub labels: BTreeMap<String, String>,
+    /// Whether it has the label `weave.egress`.
+    pub is_sandbox: bool,
+    /// Whether it has the label `weave.rate`.
+    pub has_rate: bool,
+    /// Whether its main process runs, as with `docker network connect`.
+    pub is_running: bool,
+    /// Whether its network namespace exists, mounted or not.
+    pub has_namespace: bool,
+}
+
+/// Whether network policy limits a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Restriction {
+    Open,
+    Restricted,
+    /// The host has rules, but doesn't know the container's labels. This counts as restricted.
+    Unknown,
+}
+
+/// Order in which the engine builds the network of a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum StartOrder {
+    /// The namespace exists at `Join`, so it can get a guard at once. After the last interface the engine calls
+    /// `EndpointOperInfo`. Docker 28 and later start all containers like this, and all engines connect running ones so.
+    NamespaceFirst,
+    /// Older engines create all interfaces on the host, then the namespace, and move the interfaces there without another
+    /// call. They are stopped when they open the file on which they mount the namespace.
+    InterfacesFirst,
+}
+
+/// Entry in the plan of a start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Stage {
+    /// A step without which a restricted container would be open. The start fails with it.
+    Required(StartStep),
+    /// A step that the container can do without. The next update repeats it, and reports a failure.
+    Optional(StartStep),
+    AnswerJoin,
+    AwaitInfoCall,
+}
+
+/// Start of one endpoint.
+pub(crate) struct Start {
+    endpoint: EndpointId,
+    /// The call `Join`, until it is answered.
+    join_call: Option<CallId>,
+    /// Calls `EndpointOperInfo` that are answered at the end.
+    info_calls: Vec<CallId>,
+    container: Option<JoiningContainer>,
+    /// Why the container could not be identified.
+    identify_error: String,
+    order: StartOrder,
+    host_has_rules: bool,
+    has_multicast_route: bool,
+    /// Stage in progress; `None` once the start is over.
+    current: Option<Stage>,
+    plan: VecDeque<Stage>,
+    deadline: Now,
+}
+
+impl Start {
+    fn new(now: Now, endpoint: EndpointId) -> Self {
+        Self {
+            endpoint,
+            join_call: None,
+            info_calls: Vec::new(),
+            container: None,
+            identify_error: String::new(),
+            order: StartOrder::NamespaceFirst,
+            host_has_rules: false,
+            has_multicast_route: false,
+            current: None,
+            plan: VecDeque::new(),
+            deadline: now + START_TIMEOUT,
+        }
+    }
+
+    /// Begins with the call `Join`. Without `data_roots` the daemon follows no engine, and cannot identify the container.
+    pub(crate) fn join(
+        now: Now,
+        call: CallId,
+        request: &JoinRequest,
+        data_roots: Option<&BTreeSet<PathBuf>>,
+        actions: &mut Vec<Action>,
+    ) -> Self {
+        actions.push(Action::BeginStart(request.clone()));
+
+        let mut start = Self::new(now, request.endpoint.clone());
+        start.join_call = Some(call);
+        start.host_has_rules = request.host_has_rules;
+        start.has_multicast_route = request.wants_multicast_route;
+
+        if !request.has_namespace {
+            start.order = StartOrder::InterfacesFirst;
+        }
+
+        match data_roots.cloned() {
+            Some(data_roots) => start
+                .plan
+                .push_back(Stage::Optional(StartStep::Identify { data_roots })),
+            None => start.plan_for(Restriction::Open),
+        }
+
+        start.advance(actions);
+        start
+    }
+
+    /// Begins with the call `EndpointOperInfo` for an endpoint that has started before.
+    ///
+    /// Docker repeats that call whenever the container joins another network, which may be one of its own.
+    pub(crate) fn revisit(now: Now, call: CallId, endpoint: EndpointId, actions: &mut Vec<Action>) -> Self {
+        let mut start = Self::new(now, endpoint);
+        start.info_calls.push(call);
+        start
+            .plan
+            .push_back(Stage::Optional(StartStep::AdmitOtherInterfaces));
+
+        start.advance(actions);
+        start
+    }
+
+    pub(crate) fn is_over(&self) -> bool {
+        self.current.is_none()
+    }
+
+    /// Returns whether the container would fail to start, or lose packets, if the daemon ended now.
+    pub(crate) fn needs_daemon(&self) -> bool {
+        let resume = Stage::Optional(StartStep::ResumeEngine);
+        let is_delaying = self.current.as_ref() == Some(&resume) || self.plan.contains(&resume);
+
+        self.join_call.is_some() || is_delaying
+    }
+
+    /// Returns the container, once it has been identified.
+    pub(crate) fn container_id(&self) -> Option<&ContainerId> {
+        self.container.as_ref().map(|container| &container.id)
+    }
+
+    /// Returns whether the engine's files have failed to name the container.
+    pub(crate) fn is_unidentified(&self) -> bool {
+        self.container.is_none() && !self.identify_error.is_empty()
+    }
+
+    pub(crate) fn deadline(&self) -> Now {
+        self.deadline
+    }
+
+    pub(crate) fn on_info_call(&mut self, call: CallId, actions: &mut Vec<Action>) {
+        // An older engine makes this call before it creates the namespace, so there is nothing to wait for.
+        if self.order == StartOrder::InterfacesFirst {
+            actions.push(done(call));
+            return;
+        }
+
+        self.info_calls.push(call);
+
+        if self.current == Some(Stage::AwaitInfoCall) {
+            self.advance(actions);
+            return;
+        }
+
+        // The step in progress may have missed the interface that this call announces.
+        let admit = Stage::Optional(StartStep::AdmitOtherInterfaces);
+        if !self.plan.contains(&admit) {
+            self.plan.push_back(admit);
+        }
+    }
+
+    /// `saved` has the facts about the container that `outcome` identifies, if it has run before.
+    pub(crate) fn on_outcome(
+        &mut self,
+        outcome: StartOutcome,
+        saved: Option<&SavedContainer>,
+        actions: &mut Vec<Action>,
+    ) {
+        let Some(stage) = self.current.take() else {
+            return;
+        };
+
+        if let Err(refusal) = self.evaluate(stage, outcome, saved) {
+            self.abort(refusal, actions);
+            return;
+        }
+
+        self.advance(actions);
+    }
+
+    /// Ends the start, and refuses the container if that is still possible.
+    pub(crate) fn abort(&mut self, refusal: Refusal, actions: &mut Vec<Action>) {
+        match self.join_call.take() {
+            Some(call) => actions.push(Action::Answer {
+                call,
+                answer: Answer::Join(Err(refusal)),
+            }),
+            None if refusal == Refusal::Abandoned => {}
+            None => {
+                tracing::warn!(error = %refusal, endpoint = %self.endpoint, "a container will fail to start")
+            }
+        }
+
+        self.plan.clear();
+        self.advance(actions);
+    }
+
+    /// Extends the plan by what follows from the outcome of a stage.
+    fn evaluate(
+        &mut self,
+        stage: Stage,
+        outcome: StartOutcome,
+        saved: Option<&SavedContainer>,
+    ) -> Result<(), Refusal> {
+        match (stage, outcome) {
+            (_, StartOutcome::Identified(container)) => self.on_identified(container, saved),
+            (_, StartOutcome::StoppedSandboxes(true)) => {
+                return Err(Refusal::Unconfined(self.identify_error.clone()));
+            }
+            (_, StartOutcome::StoppedSandboxes(false)) => self.plan_without_labels(),
+            (_, StartOutcome::Labelled(restriction)) => self.plan_for(restriction),
+            (Stage::Required(_), StartOutcome::Failed(error)) => return Err(self.refusal_for(error)),
+            (Stage::Optional(step), StartOutcome::Failed(error)) => self.on_failure(&step, error)?,
+            _ => {}
+        }
+
+        Ok(())
+    }
+
+    fn on_identified(&mut self, container: JoiningContainer, saved: Option<&SavedContainer>) {
+        if container.has_namespace {
+            self.order = StartOrder::NamespaceFirst;
+        }
+        self.container = Some(container);
+
+        // Even a host without rules labels the port. It may get its first policy or sandbox at any moment, which closes
+        // each port without labels.
+        let saved = saved.cloned();
+        self.plan.push_back(Stage::Optional(StartStep::Label { saved }));
+    }
+
+    fn on_failure(&mut self, step: &StartStep, error: String) -> Result<(), Refusal> {
+        match step {
+            StartStep::Identify { .. } => {
+                self.identify_error = error;
+                self.plan.push_back(Stage::Optional(StartStep::ListStopped));
+            }
+            StartStep::ListStopped => return Err(Refusal::UnknownLabels),
+            StartStep::Label { .. } if self.is_sandbox() => return Err(Refusal::Unconfined(error)),
+            StartStep::Label { .. } if self.has_rate() => return Err(Refusal::Unlimited(error)),
+            StartStep::Label { .. } => {
+                self.identify_error = error;
+                self.plan_without_labels();
+            }
+            // Nothing waits for the daemon then, so the steps up to the engine's resumption are pointless.
+            StartStep::DelayEngine => self.plan.retain(|stage| !is_part_of_delay(stage)),
+            _ => {
+                tracing::info!(%error, endpoint = %self.endpoint, ?step, "a container starts without a step")
+            }
+        }
+
+        Ok(())
+    }
+
+    fn is_sandbox(&self) -> bool {
+        self.container
+            .as_ref()
+            .is_some_and(|container| container.is_sandbox)
+    }
+
+    fn has_rate(&self) -> bool {
+        self.container
+            .as_ref()
+            .is_some_and(|container| container.has_rate)
+    }
+
+    fn refusal_for(&self, error: String) -> Refusal {
+        if self.is_sandbox() {
+            Refusal::Unconfined(error)
+        } else {
+            Refusal::Unprotected(error)
+        }
+    }
+
+    /// Plans the start of a container that is no sandbox, and whose port stays without labels until its first update.
+    fn plan_without_labels(&mut self) {
+        if !self.host_has_rules {
+            self.plan_for(Restriction::Open);
+            return;
+        }
+
+        tracing::warn!(
+            error = %self.identify_error,
+            endpoint = %self.endpoint,
+            "network policy may miss or drop the first packets of a container"
+        );
+        self.plan_for(Restriction::Unknown);
+    }
+
+    fn plan_for(&mut self, restriction: Restriction) {
+        let is_restricted = self.is_sandbox() || restriction != Restriction::Open;
+
+        let stages = match (self.order, &self.container) {
+            (StartOrder::NamespaceFirst, container) => {
+                // The interfaces of a running container are in use, and must not lose allowed packets.
+                let is_running = container.as_ref().is_some_and(|container| container.is_running);
+                plan_with_namespace(self.is_sandbox() || (is_restricted && !is_running))
+            }
+            (StartOrder::InterfacesFirst, Some(_)) => plan_with_delay(is_restricted),
+            // Before the namespace is mounted, it can be found only through the container's ID.
+            (StartOrder::InterfacesFirst, None) => plan_with_delay(false)
+                .into_iter()
+                .filter(|stage| !is_part_of_delay(stage))
+                .collect(),
+        };
+
+        self.plan.extend(stages);
+    }
+
+    /// Goes on to the next stage that has to wait, or to the end.
+    fn advance(&mut self, actions: &mut Vec<Action>) {
+        self.current = None;
+
+        while self.current.is_none()
+            && let Some(stage) = self.plan.pop_front()
+        {
+            match &stage {
+                Stage::AnswerJoin => self.answer_join(actions),
+                Stage::AwaitInfoCall if !self.info_calls.is_empty() => {}
+                Stage::AwaitInfoCall => self.current = Some(stage),
+                Stage::Required(step) | Stage::Optional(step) => {
+                    actions.push(Action::Start {
+                        endpoint: self.endpoint.clone(),
+                        step: step.clone(),
+                    });
+                    self.current = Some(stage);
+                }
+            }
+        }
+
+        if self.is_over() {
+            actions.push(Action::EndStart(self.endpoint.clone()));
+            actions.extend(self.info_calls.drain(..).map(done));
+        }
+    }
+
+    fn answer_join(&mut self, actions: &mut Vec<Action>) {
+        let Some(call) = self.join_call.take() else {
+            return;
+        };
+
+        let labels = self.container.as_ref().map(|container| container.labels.clone());
+        let admission = Admission {
+            labels: labels.unwrap_or_default(),
+            has_multicast_route: self.has_multicast_route,
+        };
+
+        actions.push(Action::Answer {
+            call,
+            answer: Answer::Join(Ok(admission)),
+        });
+    }
+}
+
+/// Returns the plan for [`StartOrder::NamespaceFirst`].
+fn plan_with_namespace(needs_guard: bool) -> Vec<Stage> {
+    let mut plan = Vec::new();
+
+    if needs_guard {
+        plan.push(Stage::Required(StartStep::Guard));
+    }
+
+    plan.extend([
+        Stage::Optional(StartStep::PrepareGatewayBridge),
+        Stage::AnswerJoin,
+        Stage::Optional(StartStep::ServeDns),
+        Stage::AwaitInfoCall,
+        Stage::Optional(StartStep::AdmitOtherInterfaces),
+        Stage::Optional(StartStep::Configure),
+    ]);
+
+    plan
+}
+
+/// Returns the plan for [`StartOrder::InterfacesFirst`].
+///
+/// Every container is delayed, because Docker's own DNS server knows neither projects nor other hosts. A restricted one
+/// also has its interface hidden: if the daemon dies, the delay ends, and the start must then fail.
+fn plan_with_delay(is_restricted: bool) -> Vec<Stage> {
+    let before_arrival = if is_restricted {
+        vec![
+            Stage::Required(StartStep::DelayEngine),
+            Stage::Required(StartStep::HideInterface),
+            Stage::Optional(StartStep::PrepareGatewayBridge),
+            Stage::AnswerJoin,
+            Stage::Required(StartStep::WaitForEngine),
+            Stage::Required(StartStep::FilterPendingInterfaces),
+            Stage::Required(StartStep::Guard),
+            Stage::Optional(StartStep::ServeDns),
+            Stage::Required(StartStep::RevealInterface),
+            Stage::Optional(StartStep::ResumeEngine),
+        ]
+    } else {
+        vec![
+            Stage::Optional(StartStep::DelayEngine),
+            Stage::Optional(StartStep::PrepareGatewayBridge),
+            Stage::AnswerJoin,
+            Stage::Optional(StartStep::WaitForEngine),
+            Stage::Optional(StartStep::FilterPendingInterfaces),
+            Stage::Optional(StartStep::ServeDns),
+            Stage::Optional(StartStep::ResumeEngine),
+        ]
+    };
+
+    let after_arrival = [
+        Stage::Optional(StartStep::WaitForInterfaces),
+        Stage::Optional(StartStep::ServeDns),
+        Stage::Optional(StartStep::AdmitOtherInterfaces),
+        Stage::Optional(StartStep::Configure),
+    ];
+
+    before_arrival.into_iter().chain(after_arrival).collect()
+}
+
+/// Returns whether a stage makes sense only while the engine is delayed.
+fn is_part_of_delay(stage: &Stage) -> bool {
+    matches!(
+        stage,
+        Stage::Optional(
+            StartStep::DelayEngine
+                | StartStep::WaitForEngine
+                | StartStep::FilterPendingInterfaces
+                | StartStep::ResumeEngine
+        )
+    )
+}
+
+fn done(call: CallId) -> Action {
+    Action::Answer {
+        call,
+        answer: Answer::Done,
+    }
+}

@@ -1,0 +1,432 @@
+//! The state of all containers and endpoints, and the distribution of events to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use weave_types::Now;
+
+use crate::container::{ContainerState, Context};
+use crate::engine::EngineState;
+use crate::start::Start;
+use crate::{
+    Action, Answer, CallId, ContainerChange, ContainerId, ContainerList, EndpointId, Event, JoinRequest,
+    Refusal, SavedContainer, StartOutcome,
+};
+
+/// Time for which DNS queries wait after the daemon's start until the running containers are described.
+const DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Settings of a [`ContainerTracker`].
+#[derive(Clone, Copy, Debug)]
+pub struct TrackerConfig {
+    /// Whether the daemon may use the engine's API and files. Otherwise it only answers the engine's calls.
+    pub follows_engine: bool,
+    /// Wall-clock time at which [`Now`] is zero, since the Unix epoch.
+    pub epoch: Duration,
+}
+
+/// Wait of WeaveDNS for the containers that ran when the daemon started.
+struct QueryHold {
+    until: Now,
+    /// Whether the engine has listed those containers.
+    is_listed: bool,
+}
+
+/// Decides what has to happen to the containers of one Docker engine.
+///
+/// ```
+/// use std::time::Duration;
+/// use weave_containers::{Action, ContainerChange, ContainerId, ContainerTracker, Event, TrackerConfig, UpdateStep};
+///
+/// let config = TrackerConfig { follows_engine: true, epoch: Duration::ZERO };
+/// let mut tracker = ContainerTracker::new(Duration::ZERO, config, Default::default());
+///
+/// let id = ContainerId::new("4c01db0b339c");
+/// let change = ContainerChange::Started;
+/// tracker.handle(Duration::ZERO, Event::Container { id: id.clone(), change });
+///
+/// let step = UpdateStep::Inspect { saved: None };
+/// assert_eq!(tracker.take_actions(), [Action::Update { container: id, step }]);
+/// ```
+pub struct ContainerTracker {
+    config: TrackerConfig,
+    engine: EngineState,
+    containers: BTreeMap<ContainerId, ContainerState>,
+    /// Starts in progress. They are not in `containers`, because Docker doesn't say whose an endpoint is.
+    starts: BTreeMap<EndpointId, Start>,
+    /// Endpoints that have brought the multicast route, each with the path of its container's namespace.
+    multicast_routes: BTreeMap<EndpointId, String>,
+    query_hold: Option<QueryHold>,
+    is_stopping: bool,
+    /// Calls of [`Event::AwaitStarts`].
+    start_waiters: Vec<CallId>,
+    actions: Vec<Action>,
+}
+
+impl ContainerTracker {
+    /// Starts with what an earlier daemon has saved by [`Action::Save`].
+    #[must_use]
+    pub fn new(now: Now, config: TrackerConfig, saved: BTreeMap<ContainerId, SavedContainer>) -> Self {
+        let mut engine = EngineState::new(now);
+        let mut containers = BTreeMap::new();
+
+        for (id, saved) in saved {
+            engine.note_directory(saved.directory.as_deref());
+            containers.insert(id.clone(), ContainerState::new(id, Some(saved)));
+        }
+
+        let query_hold = config.follows_engine.then_some(QueryHold {
+            until: now + DESCRIPTION_TIMEOUT,
+            is_listed: false,
+        });
+
+        Self {
+            config,
+            engine,
+            containers,
+            starts: BTreeMap::new(),
+            multicast_routes: BTreeMap::new(),
+            query_hold,
+            is_stopping: false,
+            start_waiters: Vec::new(),
+            actions: Vec::new(),
+        }
+    }
+
+    /// Handles one event. The actions that result are queued for [`Self::take_actions`].
+    pub fn handle(&mut self, now: Now, event: Event) {
+        match event {
+            Event::EngineConnected { running } => self.on_connected(now, &running),
+            Event::EngineDisconnected => self.engine.on_disconnected(),
+            Event::EngineAbsent => self.release_queries(),
+            Event::Listed(list) => self.on_listed(now, list),
+            Event::FilesScanned(running) => self.on_scanned(now, &running),
+            Event::Container { id, change } => {
+                self.change(now, &id, |container, context| {
+                    container.on_change(change, context)
+                });
+            }
+
+            Event::Join { call, request } => self.on_join(now, call, request),
+            Event::EndpointInfo { call, endpoint } => self.on_info_call(now, call, endpoint),
+            Event::EndpointLeft(endpoint) => self.on_endpoint_left(now, &endpoint),
+
+            Event::ProxyStart { call, container } => {
+                self.actions.push(Action::ConnectNow);
+                self.change(now, &container, |container, _| container.add_client(call));
+            }
+            Event::ProxyStartConfirmed { call, container } => {
+                self.change(now, &container, |container, _| container.confirm_start(now, call));
+            }
+            Event::AwaitIdle { call, container } => {
+                self.change(now, &container, |container, _| container.add_idle_waiter(call));
+            }
+            Event::CallWithdrawn { call, container } => {
+                self.change(now, &container, |container, _| container.withdraw(call));
+            }
+
+            Event::StartStepFinished { endpoint, outcome } => self.on_start_outcome(now, &endpoint, outcome),
+            Event::UpdateStepFinished { container, outcome } => {
+                self.change(now, &container, |container, context| {
+                    container.on_outcome(outcome, context)
+                });
+            }
+
+            Event::Stopping => self.on_stopping(),
+            Event::AwaitStarts(call) => self.start_waiters.push(call),
+            Event::Timeout => self.on_timeout(now),
+        }
+
+        self.starts.retain(|_, start| !start.is_over());
+        self.answer_start_waiters();
+        self.check_query_hold(now);
+    }
+
+    /// Returns the actions that have been queued since the last call.
+    pub fn take_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.actions)
+    }
+
+    /// Returns the time at which the tracker needs [`Event::Timeout`].
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Now> {
+        let starts = self.starts.values().map(Start::deadline).min();
+        if !self.is_following() {
+            return starts;
+        }
+
+        let poll = if self.engine.is_connected {
+            self.engine.list.deadline()
+        } else {
+            self.engine.scan.deadline().filter(|_| self.knows_directories())
+        };
+        let query_hold = self.query_hold.as_ref().map(|hold| hold.until);
+        let containers = self.containers.values().filter_map(ContainerState::next_deadline);
+
+        containers.chain(starts).chain(poll).chain(query_hold).min()
+    }
+
+    /// Returns whether the tracker knows no container and no endpoint.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.containers.is_empty() && self.starts.is_empty() && self.multicast_routes.is_empty()
+    }
+
+    fn is_following(&self) -> bool {
+        self.config.follows_engine && !self.is_stopping
+    }
+
+    /// Changes the state of one container, and does what is due for it.
+    fn change(
+        &mut self,
+        now: Now,
+        id: &ContainerId,
+        apply: impl FnOnce(&mut ContainerState, &mut Context<'_>),
+    ) {
+        let is_following = self.is_following();
+        let container = self
+            .containers
+            .entry(id.clone())
+            .or_insert_with(|| ContainerState::new(id.clone(), None));
+
+        let mut context = Context {
+            now,
+            unix_seconds: (self.config.epoch + now).as_secs(),
+            engine: &mut self.engine,
+            actions: &mut self.actions,
+        };
+
+        apply(container, &mut context);
+        if is_following {
+            container.advance(&mut context);
+        }
+
+        if container.is_vacant() {
+            self.containers.remove(id);
+        }
+    }
+
+    fn ids_where(&self, is_wanted: impl Fn(&ContainerId, &ContainerState) -> bool) -> Vec<ContainerId> {
+        self.containers
+            .iter()
+            .filter(|(id, container)| is_wanted(id, container))
+            .map(|(id, _)| id.clone())
+            .collect()
+    }
+
+    fn on_connected(&mut self, now: Now, running: &BTreeSet<ContainerId>) {
+        self.engine.on_connected(now);
+
+        for id in self.ids_where(|id, container| container.is_running() && !running.contains(id)) {
+            self.change(now, &id, |container, context| {
+                container.on_change(ContainerChange::Died, context);
+            });
+        }
+
+        let is_first_list = self.query_hold.as_ref().is_some_and(|hold| !hold.is_listed);
+        for id in running {
+            self.change(now, id, |container, _| {
+                container.blocks_queries |= is_first_list;
+                container.on_found_running();
+            });
+        }
+
+        if let Some(hold) = &mut self.query_hold {
+            hold.is_listed = true;
+        }
+    }
+
+    /// Inspects the containers whose state differs from the engine's list. The list itself may already be outdated.
+    fn on_listed(&mut self, now: Now, list: Option<ContainerList>) {
+        self.engine.on_listed(now);
+        let Some(list) = list else {
+            return;
+        };
+
+        let has_ended = |id: &ContainerId, container: &ContainerState| {
+            !list.running.contains(id) && (container.is_running() || !list.stopped.contains(id))
+        };
+        let mut outdated = self.ids_where(has_ended);
+
+        let inspects_all = std::mem::take(&mut self.engine.has_unidentified_start);
+        for id in list.running {
+            let is_known = self.containers.get(&id).is_some_and(ContainerState::is_running);
+            if inspects_all || !is_known {
+                outdated.push(id);
+            }
+        }
+
+        for id in outdated {
+            self.change(now, &id, |container, _| container.inspect());
+        }
+    }
+
+    fn on_scanned(&mut self, now: Now, running: &[ContainerId]) {
+        self.engine.on_scanned(now);
+
+        for id in running {
+            self.change(now, id, |container, _| container.on_found_running());
+        }
+
+        // The API answers as soon as the engine has restarted its containers.
+        if !running.is_empty() {
+            self.actions.push(Action::ConnectNow);
+        }
+    }
+
+    fn knows_directories(&self) -> bool {
+        self.containers
+            .values()
+            .any(|container| directory_of(container).is_some())
+    }
+
+    fn on_join(&mut self, now: Now, call: CallId, mut request: JoinRequest) {
+        self.on_endpoint_left(now, &request.endpoint);
+
+        let has_route = self
+            .multicast_routes
+            .values()
+            .any(|path| *path == request.namespace_path);
+        request.wants_multicast_route &= !has_route;
+        if request.wants_multicast_route {
+            self.multicast_routes
+                .insert(request.endpoint.clone(), request.namespace_path.clone());
+        }
+
+        let data_roots = self.config.follows_engine.then_some(&self.engine.data_roots);
+        let start = Start::join(now, call, &request, data_roots, &mut self.actions);
+        self.starts.insert(request.endpoint, start);
+    }
+
+    fn on_info_call(&mut self, now: Now, call: CallId, endpoint: EndpointId) {
+        match self.starts.get_mut(&endpoint) {
+            Some(start) => start.on_info_call(call, &mut self.actions),
+            None => {
+                let start = Start::revisit(now, call, endpoint.clone(), &mut self.actions);
+                self.starts.insert(endpoint, start);
+            }
+        }
+    }
+
+    fn on_endpoint_left(&mut self, now: Now, endpoint: &EndpointId) {
+        self.multicast_routes.remove(endpoint);
+
+        if let Some(mut start) = self.starts.remove(endpoint) {
+            start.abort(Refusal::Abandoned, &mut self.actions);
+        }
+
+        for id in self.ids_where(|_, container| container.has_endpoint(endpoint)) {
+            self.change(now, &id, |container, _| container.on_endpoint_left(now, endpoint));
+        }
+    }
+
+    fn on_start_outcome(&mut self, now: Now, endpoint: &EndpointId, outcome: StartOutcome) {
+        let identified = match &outcome {
+            StartOutcome::Identified(container) => {
+                self.engine.note_directory(container.directory.as_deref());
+                Some(container.id.clone())
+            }
+            _ => None,
+        };
+
+        let Some(start) = self.starts.get_mut(endpoint) else {
+            return;
+        };
+
+        let known = identified.as_ref().and_then(|id| self.containers.get(id));
+        start.on_outcome(outcome, known.and_then(ContainerState::saved), &mut self.actions);
+
+        if !start.is_over() {
+            return;
+        }
+
+        // The container's first queries wait for an update, so that must come even if Docker drops the event.
+        match start.container_id().cloned() {
+            Some(id) => self.change(now, &id, |container, _| container.expect_event(now)),
+            None => self.engine.has_unidentified_start |= start.is_unidentified(),
+        }
+    }
+
+    fn on_stopping(&mut self) {
+        self.is_stopping = true;
+
+        for container in self.containers.values_mut() {
+            container.cancel_update(&mut self.actions);
+        }
+    }
+
+    fn on_timeout(&mut self, now: Now) {
+        for start in self.starts.values_mut().filter(|start| start.deadline() <= now) {
+            start.abort(Refusal::Abandoned, &mut self.actions);
+        }
+
+        if !self.is_following() {
+            return;
+        }
+
+        let is_due = |_: &ContainerId, container: &ContainerState| {
+            container.next_deadline().is_some_and(|deadline| deadline <= now)
+        };
+        for id in self.ids_where(is_due) {
+            self.change(now, &id, |_, _| {});
+        }
+
+        self.poll_engine(now);
+    }
+
+    /// Looks for changes that no event has reported: through the API if it answers, and otherwise in the engine's files.
+    fn poll_engine(&mut self, now: Now) {
+        if self.engine.is_connected {
+            if self.engine.list.begin_if_due(now) {
+                self.actions.push(Action::ListContainers);
+            }
+            return;
+        }
+
+        if self.knows_directories() && self.engine.scan.begin_if_due(now) {
+            let directories = self
+                .containers
+                .iter()
+                .filter_map(|(id, container)| Some((id.clone(), directory_of(container)?.clone())))
+                .collect();
+
+            self.actions.push(Action::ScanFiles(directories));
+        }
+    }
+
+    fn answer_start_waiters(&mut self) {
+        if self.start_waiters.is_empty() || self.starts.values().any(Start::needs_daemon) {
+            return;
+        }
+
+        for call in self.start_waiters.drain(..) {
+            self.actions.push(Action::Answer {
+                call,
+                answer: Answer::Done,
+            });
+        }
+    }
+
+    fn check_query_hold(&mut self, now: Now) {
+        let Some(hold) = &self.query_hold else {
+            return;
+        };
+
+        let is_described =
+            hold.is_listed && !self.containers.values().any(|container| container.blocks_queries);
+        if is_described || hold.until <= now {
+            self.release_queries();
+        }
+    }
+
+    fn release_queries(&mut self) {
+        if self.query_hold.take().is_some() {
+            self.actions.push(Action::ReleaseQueries);
+        }
+    }
+}
+
+fn directory_of(container: &ContainerState) -> Option<&PathBuf> {
+    container.saved()?.directory.as_ref()
+}

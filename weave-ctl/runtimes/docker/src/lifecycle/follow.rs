@@ -1,0 +1,123 @@
+//! Follows the engine: passes its events to the tracker, and keeps the Docker network `weave`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{Notify, oneshot};
+use weave_api_types::Notice;
+use weave_containers::{ContainerId, Event};
+use weave_node::ContainerLife;
+
+use super::{DockerHost, LifecycleHandle};
+use crate::events::{self, EngineEvent};
+use crate::plugin::finishing;
+use crate::plugin::network::{self, Keeper, Problem};
+use crate::{DockerError, availability, notices};
+
+/// Pause between checks whether the engine answers, and has the network `weave`.
+const CHECK_INTERVAL: Duration = Duration::from_secs(20);
+
+/// Reader of one engine's events.
+pub(crate) struct Follower {
+    host: Arc<DockerHost>,
+    lifecycle: LifecycleHandle,
+    /// Asks for the next check of the network `weave` at once.
+    check_now: Notify,
+}
+
+impl Follower {
+    pub(crate) fn new(host: Arc<DockerHost>, lifecycle: LifecycleHandle) -> Self {
+        Self {
+            host,
+            lifecycle,
+            check_now: Notify::new(),
+        }
+    }
+
+    /// Runs until it is dropped. `first_check` is notified when the network has been checked for the first time.
+    pub(crate) async fn run(self, keeper: Option<Keeper>, first_check: oneshot::Sender<()>) {
+        let host = &self.host;
+        let events = events::watch(&host.docker, &host.connect_now, events::FIRST_PAUSE, |event| {
+            self.on_event(event)
+        });
+
+        tokio::join!(events, self.keep_network(keeper, first_check));
+    }
+
+    async fn on_event(&self, event: EngineEvent) {
+        match event {
+            EngineEvent::Connected { running, is_first } => self.on_connected(running, is_first).await,
+            EngineEvent::Container { id, change } => self.lifecycle.send(Event::Container { id, change }),
+            EngineEvent::NetworkCreated => self.host.networks.list_changed.notify_one(),
+            EngineEvent::NetworkRemoved => {
+                self.host.networks.list_changed.notify_one();
+                self.check_now.notify_one();
+            }
+            EngineEvent::Disconnected => {
+                availability::set_serving(false);
+                self.lifecycle.send(Event::EngineDisconnected);
+                finishing::on_engine_stopped(&self.host).await;
+            }
+        }
+    }
+
+    async fn on_connected(&self, ids: Vec<String>, first: bool) {
+        let running = ids.iter().map(ContainerId::new).collect();
+
+        // The node releases what it has for all other containers. Only a stopping daemon refuses.
+        let control = self.host.endpoints.control();
+        let _ = control.tell(ContainerLife::Running { ids, first }).await;
+
+        availability::set_serving(true);
+        control.host.policy().preload();
+
+        self.lifecycle.send(Event::EngineConnected { running });
+        self.check_now.notify_one();
+    }
+
+    /// Checks the engine and its network `weave` at intervals. A silent stream of events doesn't show that Docker hangs,
+    /// but the time limit of a request does.
+    async fn keep_network(&self, mut keeper: Option<Keeper>, first_check: oneshot::Sender<()>) {
+        if !self.check(keeper.as_mut()).await {
+            self.lifecycle.send(Event::EngineAbsent);
+        }
+
+        // The daemon waits for this only briefly.
+        let _ = first_check.send(());
+
+        loop {
+            let _ = tokio::time::timeout(CHECK_INTERVAL, self.check_now.notified()).await;
+            self.check(keeper.as_mut()).await;
+        }
+    }
+
+    /// Returns whether the engine answers, and brings the network up to date if so.
+    async fn check(&self, keeper: Option<&mut Keeper>) -> bool {
+        if network::check(&self.host.docker).await.is_err() {
+            return false;
+        }
+
+        if let Some(keeper) = keeper {
+            report(keeper.reconcile().await);
+        }
+
+        true
+    }
+}
+
+fn report(outcome: Result<(), Problem>) {
+    match outcome {
+        Ok(()) => notices::set(network::NAME, None),
+        Err(Problem::Docker(DockerError::Unreachable(error))) => {
+            tracing::debug!(%error, "Docker is unreachable")
+        }
+        Err(problem) => {
+            let notice = Notice::DockerNetwork(problem.to_string());
+            if !notices::all().contains(&notice) {
+                tracing::warn!(error = %problem, "Docker's network does not match the options");
+            }
+
+            notices::set(network::NAME, Some(notice));
+        }
+    }
+}

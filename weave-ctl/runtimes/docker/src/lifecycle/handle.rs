@@ -1,0 +1,137 @@
+//! The way from other tasks to the one that owns the tracker.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::sync::{mpsc, oneshot};
+use weave_containers::{Admission, Answer, CallId, ContainerId, EndpointId, Event, JoinRequest, Refusal};
+
+use crate::proxy::Failure;
+
+/// Event for the tracker.
+pub(crate) struct Message {
+    pub(crate) event: Event,
+    /// Receiver of the answer, if the event is a call.
+    pub(crate) reply: Option<(CallId, oneshot::Sender<Answer>)>,
+}
+
+/// Queue of the tracker's task. It needs no limit, because that task waits only for the node's queue, as do the senders.
+pub(crate) type Inbox = mpsc::UnboundedReceiver<Message>;
+
+/// Sender of events. Clones share the queue.
+#[derive(Clone)]
+pub(crate) struct LifecycleHandle {
+    queue: mpsc::UnboundedSender<Message>,
+    next_call: Arc<AtomicU64>,
+}
+
+/// Call about a container, which is withdrawn when this is dropped.
+struct ContainerCall {
+    handle: LifecycleHandle,
+    call: CallId,
+    container: ContainerId,
+    answer: oneshot::Receiver<Answer>,
+}
+
+impl Drop for ContainerCall {
+    fn drop(&mut self) {
+        self.handle.send(Event::CallWithdrawn {
+            call: self.call,
+            container: self.container.clone(),
+        });
+    }
+}
+
+/// Start of a container that a client of the API proxy is about to request from Docker.
+pub(crate) struct PendingStart(ContainerCall);
+
+impl LifecycleHandle {
+    pub(crate) fn new() -> (Self, Inbox) {
+        let (queue, inbox) = mpsc::unbounded_channel();
+        let next_call = Arc::default();
+
+        (Self { queue, next_call }, inbox)
+    }
+
+    /// Passes on an event. Does nothing once the task has ended.
+    pub(crate) fn send(&self, event: Event) {
+        let _ = self.queue.send(Message { event, reply: None });
+    }
+
+    fn call(&self, event_for: impl FnOnce(CallId) -> Event) -> (CallId, oneshot::Receiver<Answer>) {
+        let call = CallId(self.next_call.fetch_add(1, Ordering::Relaxed));
+        let (reply, answer) = oneshot::channel();
+
+        // If the task has ended, the reply is dropped, which wakes the caller.
+        let _ = self.queue.send(Message {
+            event: event_for(call),
+            reply: Some((call, reply)),
+        });
+
+        (call, answer)
+    }
+
+    fn call_about(&self, id: &str, event_for: impl FnOnce(CallId, ContainerId) -> Event) -> ContainerCall {
+        let container = ContainerId::new(id);
+        let (call, answer) = self.call(|call| event_for(call, container.clone()));
+
+        ContainerCall {
+            handle: self.clone(),
+            call,
+            container,
+            answer,
+        }
+    }
+
+    /// Handles Docker's call `Join`. Returns `None` if the daemon is ending.
+    pub(crate) async fn join(&self, request: JoinRequest) -> Option<Result<Admission, Refusal>> {
+        let (_, answer) = self.call(|call| Event::Join { call, request });
+
+        match answer.await {
+            Ok(Answer::Join(result)) => Some(result),
+            _ => None,
+        }
+    }
+
+    /// Handles Docker's call `EndpointOperInfo`.
+    pub(crate) async fn endpoint_info(&self, endpoint: EndpointId) {
+        let (_, answer) = self.call(|call| Event::EndpointInfo { call, endpoint });
+        let _ = answer.await;
+    }
+
+    /// Waits until no starting container needs this daemon.
+    pub(crate) async fn wait_for_starts(&self) {
+        let (_, answer) = self.call(Event::AwaitStarts);
+        let _ = answer.await;
+    }
+
+    /// Registers a client that is about to start the container with this full ID.
+    #[must_use]
+    pub(crate) fn expect_start(&self, id: &str) -> PendingStart {
+        PendingStart(self.call_about(id, |call, container| Event::ProxyStart { call, container }))
+    }
+
+    /// Waits until the container with this full ID has neither a pending start nor an update.
+    pub(crate) async fn wait_until_idle(&self, id: &str) {
+        let mut call = self.call_about(id, |call, container| Event::AwaitIdle { call, container });
+        let _ = (&mut call.answer).await;
+    }
+}
+
+impl PendingStart {
+    /// Waits for the attachment, after Docker has answered that the container was started.
+    ///
+    /// # Errors
+    /// The reason why the container could not be attached.
+    pub(crate) async fn wait_for_attachment(mut self) -> Result<(), Failure> {
+        self.0.handle.send(Event::ProxyStartConfirmed {
+            call: self.0.call,
+            container: self.0.container.clone(),
+        });
+
+        match (&mut self.0.answer).await {
+            Ok(Answer::Attachment(result)) => result.map_err(Failure::Other),
+            _ => Err(Failure::Other("weave is stopping".to_owned())),
+        }
+    }
+}

@@ -1,0 +1,389 @@
+//! Carries out what the [`ContainerTracker`] decides about Docker's containers.
+//!
+//! One task owns the tracker. The engine's events (`follow`), the plugin's calls and the API proxy reach it through a
+//! [`LifecycleHandle`]. Each step of a start (`start`) or of an update (`update`) runs in a task of its own, so a slow
+//! container delays no other.
+
+mod follow;
+mod handle;
+mod start;
+mod update;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
+use weave_api_types::Notice;
+use weave_containers::{
+    Action, Answer, CallId, ContainerId, ContainerTracker, EndpointId, Event, Failure, FailureKind,
+    RuleProblem, SavedContainer, StartOutcome, StartStep, TrackerConfig, UpdateOutcome, UpdateStep,
+};
+use weave_endpoints::Endpoints;
+use weave_linux::ticks;
+use weave_names::entry::Readiness;
+use weave_node::Input;
+use weave_types::Now;
+
+pub(crate) use self::follow::Follower;
+pub(crate) use self::handle::{Inbox, LifecycleHandle, Message, PendingStart};
+use self::start::StartJob;
+use self::update::UpdateJob;
+use crate::options::ProxyOptions;
+use crate::plugin::container_dns::ContainerDns;
+use crate::plugin::options::{FILE_NAME, Networks};
+use crate::service::Settings;
+use crate::{internals, lookup, notices};
+
+/// Prefix of the keys in the store, which the container's ID follows.
+const STORE_PREFIX: &str = "docker-container:";
+/// Maximum number of containers that are inspected at the same time.
+const MAX_INSPECTIONS: usize = 16;
+
+/// The parts of the daemon with which steps do their work.
+pub(crate) struct DockerHost {
+    pub(crate) endpoints: Endpoints,
+    pub(crate) networks: Arc<Networks>,
+    pub(crate) dns: ContainerDns,
+    /// Address of the engine; empty if the daemon follows none.
+    pub(crate) docker: String,
+    /// Name of Docker's default bridge.
+    pub(crate) docker_bridge: String,
+    proxy: ProxyOptions,
+    inspections: Semaphore,
+    /// Ends the pause before the next connection to the engine.
+    connect_now: Notify,
+}
+
+impl DockerHost {
+    pub(crate) fn new(endpoints: Endpoints, settings: &Settings, dns: ContainerDns) -> Self {
+        Self {
+            endpoints,
+            networks: Arc::new(Networks::load(settings.paths.data_dir.join(FILE_NAME))),
+            dns,
+            docker: settings.api.clone(),
+            docker_bridge: settings.bridge.clone(),
+            proxy: settings.proxy.clone(),
+            inspections: Semaphore::new(MAX_INSPECTIONS),
+            connect_now: Notify::new(),
+        }
+    }
+
+    /// Returns whether network policy has, or may have, any rule on this host.
+    pub(crate) fn may_have_rules(&self) -> bool {
+        self.endpoints.control().host.policy().may_have_rules()
+    }
+}
+
+/// Start or update, with what its steps have found so far.
+struct Job<T> {
+    state: T,
+    /// Task of the step in progress.
+    step: Option<AbortHandle>,
+}
+
+impl<T> Job<T> {
+    fn new(state: T) -> Self {
+        Self { state, step: None }
+    }
+
+    fn is_running(&self, task: tokio::task::Id) -> bool {
+        self.step.as_ref().is_some_and(|step| step.id() == task)
+    }
+}
+
+impl<T> Drop for Job<T> {
+    fn drop(&mut self) {
+        if let Some(step) = &self.step {
+            step.abort();
+        }
+    }
+}
+
+/// Result of a background task.
+enum Finished {
+    StartStep {
+        job: Box<StartJob>,
+        outcome: StartOutcome,
+    },
+    UpdateStep {
+        job: UpdateJob,
+        outcome: UpdateOutcome,
+    },
+    Scan {
+        write_times: WriteTimes,
+        running: Vec<ContainerId>,
+    },
+    Other(Event),
+}
+
+/// Time at which the engine last wrote the description of each container.
+type WriteTimes = BTreeMap<ContainerId, SystemTime>;
+
+/// Owner of the tracker.
+pub(crate) struct Lifecycle {
+    host: Arc<DockerHost>,
+    tracker: ContainerTracker,
+    replies: BTreeMap<CallId, oneshot::Sender<Answer>>,
+    starts: BTreeMap<EndpointId, Job<StartJob>>,
+    updates: BTreeMap<ContainerId, Job<UpdateJob>>,
+    write_times: WriteTimes,
+    tasks: JoinSet<Finished>,
+}
+
+impl Lifecycle {
+    pub(crate) fn new(host: Arc<DockerHost>) -> Self {
+        // Without the saved facts, containers only have to wait for the API.
+        let store = &host.endpoints.control().store;
+        let saved = store
+            .load_prefixed::<SavedContainer>(STORE_PREFIX)
+            .unwrap_or_default();
+        let saved = saved.into_iter().map(|(id, saved)| (ContainerId::new(id), saved));
+
+        let config = TrackerConfig {
+            follows_engine: !host.docker.is_empty(),
+            epoch: UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(now()),
+        };
+
+        Self {
+            tracker: ContainerTracker::new(now(), config, saved.collect()),
+            host,
+            replies: BTreeMap::new(),
+            starts: BTreeMap::new(),
+            updates: BTreeMap::new(),
+            write_times: WriteTimes::new(),
+            tasks: JoinSet::new(),
+        }
+    }
+
+    /// Runs until all handles are dropped.
+    pub(crate) async fn run(mut self, mut inbox: Inbox) {
+        loop {
+            let event = tokio::select! {
+                message = inbox.recv() => match message {
+                    Some(message) => Some(self.accept(message)),
+                    None => return,
+                },
+                Some(joined) = self.tasks.join_next_with_id() => {
+                    joined.ok().and_then(|(task, finished)| self.collect(task, finished))
+                }
+                () = sleep_until(self.tracker.next_deadline()) => Some(Event::Timeout),
+            };
+
+            if let Some(event) = event {
+                self.tracker.handle(now(), event);
+            }
+
+            for action in self.tracker.take_actions() {
+                self.perform(action).await;
+            }
+        }
+    }
+
+    fn accept(&mut self, message: Message) -> Event {
+        if let Some((call, reply)) = message.reply {
+            self.replies.insert(call, reply);
+        }
+
+        if let Event::CallWithdrawn { call, .. } = &message.event {
+            self.replies.remove(call);
+        }
+
+        message.event
+    }
+
+    /// Turns the result of a task into an event. A step of a job that has been ended has none.
+    fn collect(&mut self, task: tokio::task::Id, finished: Finished) -> Option<Event> {
+        match finished {
+            Finished::StartStep { job, outcome } => {
+                let endpoint = job.endpoint.clone();
+                let current = self
+                    .starts
+                    .get_mut(&endpoint)
+                    .filter(|current| current.is_running(task))?;
+                current.state = *job;
+
+                Some(Event::StartStepFinished { endpoint, outcome })
+            }
+            Finished::UpdateStep { job, outcome } => {
+                let container = job.id.clone();
+                let current = self
+                    .updates
+                    .get_mut(&container)
+                    .filter(|current| current.is_running(task))?;
+                current.state = job;
+
+                Some(Event::UpdateStepFinished { container, outcome })
+            }
+            Finished::Scan { write_times, running } => {
+                self.write_times = write_times;
+
+                Some(Event::FilesScanned(running))
+            }
+            Finished::Other(event) => Some(event),
+        }
+    }
+
+    async fn perform(&mut self, action: Action) {
+        let node = &self.host.endpoints.control().node;
+
+        match action {
+            Action::BeginStart(request) => {
+                let job = StartJob::of_join(Arc::clone(&self.host), &request);
+                self.starts.insert(request.endpoint, Job::new(job));
+            }
+            Action::Start { endpoint, step } => self.spawn_start_step(endpoint, step),
+            Action::EndStart(endpoint) => drop(self.starts.remove(&endpoint)),
+            Action::Update { container, step } => self.spawn_update_step(container, step),
+            Action::EndUpdate(container) => drop(self.updates.remove(&container)),
+
+            Action::ListContainers => {
+                self.tasks.spawn(list_containers(Arc::clone(&self.host)));
+            }
+            Action::ScanFiles(directories) => {
+                let earlier = std::mem::take(&mut self.write_times);
+                self.tasks
+                    .spawn_blocking(move || scan_files(directories, &earlier));
+            }
+            Action::ConnectNow => self.host.connect_now.notify_one(),
+
+            Action::Save { container, saved } => {
+                let value = saved.and_then(|saved| serde_json::to_value(saved).ok());
+                node.tell(Input::Save(format!("{STORE_PREFIX}{container}"), value))
+                    .await;
+            }
+            Action::SetReady { container, is_ready } => {
+                let readiness = if is_ready {
+                    Readiness::Ready
+                } else {
+                    Readiness::Unready
+                };
+                node.tell(Input::Readiness(container.to_string(), readiness))
+                    .await;
+            }
+            Action::ReleaseQueries => node.zone().write().awaits_docker = false,
+
+            Action::ShowRuleProblem { container, problem } => {
+                notices::set(&format!("rules:{container}"), problem.map(rule_notice));
+            }
+            Action::ShowFailure { container, failure } => {
+                let notice = failure.map(|failure| failure_notice(&container, &failure));
+                notices::set(container.as_str(), notice);
+            }
+
+            Action::Answer { call, answer } => {
+                if let Some(reply) = self.replies.remove(&call) {
+                    // The caller may have given up.
+                    let _ = reply.send(answer);
+                }
+            }
+        }
+    }
+
+    fn spawn_start_step(&mut self, endpoint: EndpointId, step: StartStep) {
+        let entry = self
+            .starts
+            .entry(endpoint.clone())
+            .or_insert_with(|| Job::new(StartJob::new(Arc::clone(&self.host), endpoint)));
+
+        let mut job = Box::new(entry.state.clone());
+        entry.step = Some(self.tasks.spawn(async move {
+            let outcome = job.run(step).await;
+            Finished::StartStep { job, outcome }
+        }));
+    }
+
+    fn spawn_update_step(&mut self, container: ContainerId, step: UpdateStep) {
+        let entry = self
+            .updates
+            .entry(container.clone())
+            .or_insert_with(|| Job::new(UpdateJob::new(Arc::clone(&self.host), container)));
+
+        let mut job = entry.state.clone();
+        entry.step = Some(self.tasks.spawn(async move {
+            let outcome = job.run(step).await;
+            Finished::UpdateStep { job, outcome }
+        }));
+    }
+}
+
+fn now() -> Now {
+    ticks::origin().elapsed()
+}
+
+async fn sleep_until(deadline: Option<Now>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until((ticks::origin() + deadline).into()).await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn list_containers(host: Arc<DockerHost>) -> Finished {
+    let list = match lookup::list_by_state(&host.docker).await {
+        Ok(list) => list,
+        Err(error) => {
+            tracing::info!(%error, "cannot list the containers");
+            return Finished::Other(Event::Listed(None));
+        }
+    };
+
+    let all: Vec<String> = list
+        .running
+        .union(&list.stopped)
+        .map(ToString::to_string)
+        .collect();
+    host.endpoints.docker_has(&all).await;
+
+    Finished::Other(Event::Listed(Some(list)))
+}
+
+/// Finds the running containers whose descriptions the engine has written since the `earlier` scan.
+fn scan_files(directories: BTreeMap<ContainerId, PathBuf>, earlier: &WriteTimes) -> Finished {
+    let mut write_times = WriteTimes::new();
+    let mut running = Vec::new();
+
+    for (id, directory) in directories {
+        let Some(time) = internals::write_time(&directory) else {
+            continue;
+        };
+
+        if earlier.get(&id) != Some(&time) && internals::running_container(&id, &directory).is_some() {
+            running.push(id.clone());
+        }
+        write_times.insert(id, time);
+    }
+
+    Finished::Scan { write_times, running }
+}
+
+/// Describes a running container without the API. Its image is the one that was saved.
+async fn read_running(id: ContainerId, saved: SavedContainer) -> Option<crate::DockerContainer> {
+    let directory = saved.directory?;
+    let read = spawn_blocking(move || internals::running_container(&id, &directory));
+
+    let mut container = read.await.ok()??;
+    container.image = saved.image;
+
+    Some(container)
+}
+
+fn rule_notice(problem: RuleProblem) -> Notice {
+    match problem {
+        RuleProblem::CutOff(name) => Notice::CutOff(name),
+        RuleProblem::LabelIgnored(name) => Notice::LabelIgnored(name),
+        RuleProblem::RawSockets(name) => Notice::RawSockets(name),
+        RuleProblem::InterfaceLost(name) => Notice::InterfaceLost(name),
+    }
+}
+
+fn failure_notice(id: &ContainerId, failure: &Failure) -> Notice {
+    let reason = &failure.reason;
+
+    Notice::NotAttached(if failure.kind == FailureKind::EngineSilent {
+        format!("cannot inspect container {id:.12}, which may still be starting: {reason}")
+    } else {
+        format!("cannot attach container {id:.12}: {reason}")
+    })
+}

@@ -1,0 +1,354 @@
+//! Executes each [`StartStep`]. The tracker chooses the steps and their order.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use tokio::time::{sleep, timeout};
+use weave_containers::{
+    ContainerId, EndpointId, JoinRequest, JoiningContainer, Restriction, SavedContainer, StartOutcome,
+    StartStep,
+};
+use weave_linux::container_guard::{self, Guard};
+use weave_linux::link::Link;
+use weave_linux::netns::HOST_ROOT;
+use weave_linux::{NetError, Netlink, Netns, namespaces, plugin_pair, routes};
+use weave_names::containers::Asker;
+use weave_policy::world::World;
+
+use super::DockerHost;
+use crate::internals::{self, StartDelay};
+use crate::plugin::container_dns::RESOLVER;
+use crate::plugin::finishing::{self, Occasion};
+use crate::plugin::options::Known;
+use crate::{DockerContainer, availability, lookup};
+
+/// Interval at which an older engine's progress is checked. The first process starts about 0.1 s after its last step.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Time after which the interfaces of a container are left to its first update.
+const POLL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What the steps of one start share.
+#[derive(Clone)]
+pub(super) struct StartJob {
+    host: Arc<DockerHost>,
+    pub(super) endpoint: EndpointId,
+    /// Name of the endpoint's port.
+    port: String,
+    /// File on which Docker mounts the network namespace.
+    namespace_path: String,
+    network: Known,
+    container: Option<Arc<DockerContainer>>,
+    /// Namespaces that were found through the container's processes, before Docker mounted one.
+    unmounted: Vec<Netns>,
+    delay: Option<Arc<StartDelay>>,
+    /// Indices of Docker's interfaces that were filtered on the host. They keep them in the container.
+    filtered: BTreeSet<u32>,
+    has_guard: bool,
+}
+
+impl StartJob {
+    pub(super) fn new(host: Arc<DockerHost>, endpoint: EndpointId) -> Self {
+        Self {
+            host,
+            port: plugin_pair::port(endpoint.as_str()),
+            endpoint,
+            namespace_path: String::new(),
+            network: Known::default(),
+            container: None,
+            unmounted: Vec::new(),
+            delay: None,
+            filtered: BTreeSet::new(),
+            has_guard: false,
+        }
+    }
+
+    pub(super) fn of_join(host: Arc<DockerHost>, request: &JoinRequest) -> Self {
+        Self {
+            namespace_path: request.namespace_path.clone(),
+            network: host.networks.get(&request.network_id).unwrap_or_default(),
+            ..Self::new(host, request.endpoint.clone())
+        }
+    }
+
+    pub(super) async fn run(&mut self, step: StartStep) -> StartOutcome {
+        self.try_run(step)
+            .await
+            .unwrap_or_else(|error| StartOutcome::Failed(format!("{error:#}")))
+    }
+
+    async fn try_run(&mut self, step: StartStep) -> Result<StartOutcome> {
+        match step {
+            StartStep::Identify { data_roots } => return self.identify(data_roots).await,
+            StartStep::ListStopped => return self.list_stopped().await,
+            StartStep::Label { saved } => return self.label(saved).await,
+            StartStep::Guard => self.guard().await?,
+            StartStep::DelayEngine => self.delay = Some(Arc::new(StartDelay::begin(&self.namespace_path)?)),
+            StartStep::HideInterface => plugin_pair::hide(self.netlink(), &self.port).await?,
+            StartStep::PrepareGatewayBridge => finishing::prepare_gateway_bridge(&self.host).await,
+            StartStep::WaitForEngine => self.wait_for_engine().await?,
+            StartStep::FilterPendingInterfaces => self.filter_pending().await?,
+            StartStep::ServeDns => self.serve_dns().await,
+            StartStep::RevealInterface => plugin_pair::reveal(self.netlink(), &self.port).await?,
+            StartStep::ResumeEngine => self.delay = None,
+            StartStep::WaitForInterfaces => timeout(POLL_TIMEOUT, self.wait_for_interfaces()).await??,
+            StartStep::AdmitOtherInterfaces => self.admit_others().await?,
+            StartStep::Configure => self.configure().await?,
+        }
+
+        Ok(StartOutcome::Done)
+    }
+
+    fn netlink(&self) -> &Netlink {
+        self.host.endpoints.netlink()
+    }
+
+    async fn link(&self) -> Result<Link, NetError> {
+        self.netlink().link(&self.port).await
+    }
+
+    fn policy(&self) -> Option<Arc<World>> {
+        self.host
+            .endpoints
+            .control()
+            .host
+            .policy()
+            .enforced()
+            .borrow()
+            .clone()
+    }
+
+    fn is_sandbox(&self) -> bool {
+        self.container
+            .as_ref()
+            .is_some_and(|container| container.is_sandbox())
+    }
+
+    async fn is_restricted(&self) -> Result<bool> {
+        let ifindex = self.link().await?.index;
+
+        Ok(self.is_sandbox() || self.policy().is_some_and(|world| world.restricts_port(ifindex)))
+    }
+
+    fn mounted_namespace(&self) -> Option<Netns> {
+        // The service has a mount namespace of its own, which Docker's mounts reach only if the host shares them.
+        Netns::open_below(Path::new(HOST_ROOT), &self.namespace_path).ok()
+    }
+
+    /// Returns the container's network namespaces. Some runtimes have a second one for their own use.
+    async fn namespaces(&mut self) -> Vec<Netns> {
+        if let Some(ns) = self.mounted_namespace() {
+            return vec![ns];
+        }
+
+        if let Some(container) = &self.container
+            && self.unmounted.is_empty()
+        {
+            let host = self.netlink().ns().id();
+            self.unmounted = namespaces::of_container(&container.id).await;
+            self.unmounted.retain(|ns| ns.id() != host);
+        }
+
+        self.unmounted.clone()
+    }
+
+    async fn identify(&mut self, data_roots: BTreeSet<PathBuf>) -> Result<StartOutcome> {
+        let container = internals::container(data_roots, &self.host.docker, &self.namespace_path).await?;
+        let container = Arc::clone(self.container.insert(Arc::new(container)));
+
+        // The search reads all of `/proc`. Only a container with rules would fail if its namespace were overlooked.
+        let may_be_restricted = container.is_sandbox() || self.host.may_have_rules();
+        let has_namespace = may_be_restricted && !self.namespaces().await.is_empty();
+
+        Ok(StartOutcome::Identified(JoiningContainer {
+            id: ContainerId::new(&container.id),
+            directory: internals::directory(&container),
+            labels: container.labels.clone(),
+            is_sandbox: container.is_sandbox(),
+            has_rate: container.has_rate(),
+            is_running: container.open(&container.name).is_ok(),
+            has_namespace,
+        }))
+    }
+
+    async fn list_stopped(&self) -> Result<StartOutcome> {
+        let stopped = availability::during_call(lookup::list_stopped(&self.host.docker)).await?;
+
+        Ok(StartOutcome::StoppedSandboxes(
+            stopped.iter().any(DockerContainer::is_sandbox),
+        ))
+    }
+
+    async fn label(&self, saved: Option<SavedContainer>) -> Result<StartOutcome> {
+        let mut found = self
+            .container
+            .as_deref()
+            .context("the container is unknown")?
+            .clone();
+        match saved {
+            Some(saved) => found.image = saved.image,
+            None => found = availability::during_call(lookup::with_image(&self.host.docker, found)).await?,
+        }
+
+        let mut container = weave_endpoints::Container {
+            name: found.name.clone(),
+            limits: found.bandwidth()?,
+            ..Default::default()
+        };
+        found.label(&mut container)?;
+        self.host
+            .endpoints
+            .lock(&self.port)
+            .await
+            .admit_as(container)
+            .await?;
+
+        let restriction = if self.is_restricted().await? {
+            Restriction::Restricted
+        } else {
+            Restriction::Open
+        };
+
+        Ok(StartOutcome::Labelled(restriction))
+    }
+
+    /// Gives the container its first guard. Network policy keeps it from the moment at which the port leads there.
+    async fn guard(&mut self) -> Result<()> {
+        let namespaces = self.namespaces().await;
+        ensure!(!namespaces.is_empty(), "no process of the container is visible");
+
+        let ifindex = self.link().await?.index;
+        let world = self.policy().unwrap_or_default();
+        let is_sandbox = self.is_sandbox();
+        let guard = Guard {
+            interfaces: self.filtered.clone(),
+            is_sandbox,
+            closes_gateways: is_sandbox || world.restricts_egress(ifindex),
+            limits_lookups: is_sandbox || world.limits_lookups(ifindex),
+        };
+
+        for ns in namespaces {
+            guard.create(&ns).await?;
+        }
+        self.has_guard = true;
+
+        Ok(())
+    }
+
+    /// Fails if the engine gives up before it opens the file, for example because a published port is taken.
+    async fn wait_for_engine(&self) -> Result<()> {
+        let delay = self.delay.as_ref().context("the engine is not delayed")?;
+
+        while !delay.is_reached() && self.link().await?.peer_nsid.is_none() {
+            sleep(POLL_INTERVAL).await;
+        }
+
+        Ok(())
+    }
+
+    async fn filter_pending(&mut self) -> Result<()> {
+        if !self.host.may_have_rules() {
+            return Ok(());
+        }
+
+        let container = self.container.as_ref().context("the container is unknown")?;
+        let pending = internals::other_interfaces(container, &self.port).await?;
+
+        for interface in &pending {
+            if let Some(link) = self.netlink().find_link(&interface.name).await?
+                && link.is_pair()
+                && link.peer_nsid.is_none()
+            {
+                self.filtered.insert(link.index);
+            }
+        }
+
+        Ok(self
+            .host
+            .endpoints
+            .admit_secondary_ports(&self.port, pending)
+            .await?)
+    }
+
+    async fn serve_dns(&mut self) {
+        // Of several namespaces, only Docker's mount tells which one has its DNS server. A later step looks again.
+        let Ok([ns]) = <[Netns; 1]>::try_from(self.namespaces().await) else {
+            return;
+        };
+
+        // The removal of an endpoint ends its server after its record, so a server that needs the record is never left.
+        let slot = self.host.endpoints.lock(&self.port).await;
+        if slot.record().is_none() {
+            return;
+        }
+
+        // Without an engine to describe the container, its interface is all that is known about it.
+        let client = if self.host.docker.is_empty() {
+            Asker::container(&self.port)
+        } else {
+            Asker::Unknown
+        };
+
+        let served = self.host.dns.serve(self.endpoint.as_str(), ns, client).await;
+        RESOLVER.record(&self.port, served);
+    }
+
+    async fn wait_for_interfaces(&self) -> Result<()> {
+        // The port gets its carrier when Docker sets the other end up.
+        while !self.link().await?.running {
+            sleep(POLL_INTERVAL).await;
+        }
+
+        let ns = self
+            .mounted_namespace()
+            .context("the network namespace is not visible")?;
+        let guest = Netlink::open(&ns).await?;
+
+        // The default route is Docker's last step.
+        while !self.network.internal && !routes::has_default(&guest).await? {
+            sleep(POLL_INTERVAL).await;
+        }
+
+        Ok(())
+    }
+
+    async fn admit_others(&mut self) -> Result<()> {
+        // Without rules, Docker need not wait: the kernel's notifications lead to these interfaces too.
+        if self.host.may_have_rules() {
+            self.host
+                .endpoints
+                .admit_secondary_ports(&self.port, Vec::new())
+                .await?;
+        }
+
+        // If the rules have gone before network policy could see the namespace, it doesn't know of the guard.
+        if self.has_guard && !self.is_restricted().await? {
+            for ns in self.namespaces().await {
+                container_guard::remove(&ns).await?;
+            }
+        }
+
+        Ok(())
+    }
+
+    async fn configure(&self) -> Result<()> {
+        let ns = self
+            .mounted_namespace()
+            .context("the network namespace is not visible")?;
+        let container = self.container.clone().unwrap_or_default();
+
+        let is_starting = self.container.is_some() && !container.running;
+        let occasion = if is_starting {
+            Occasion::Start
+        } else {
+            Occasion::Connect
+        };
+
+        let networks = std::slice::from_ref(&self.network);
+        finishing::complete(&self.host, &ns, &container, networks, occasion).await?;
+
+        Ok(())
+    }
+}

@@ -1,0 +1,635 @@
+//! Executes each [`UpdateStep`]. The tracker chooses the steps and their order.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use weave_containers::{
+    ContainerId, ContainerNetwork, ContainerStatus, EndpointId, Failure, FailureKind, RunningContainer,
+    SavedContainer, StopSettings, UpdateOutcome, UpdateStep,
+};
+use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted, qualify};
+use weave_linux::container::{Container, may_configure_network, may_use_raw_sockets};
+use weave_linux::container_guard::{self, Guard};
+use weave_linux::omissions::Function;
+use weave_linux::{NetError, plugin_pair};
+use weave_names::containers::{self, Asker};
+use weave_node::{ContainerLife, RequestError};
+
+use super::{DockerHost, read_running};
+use crate::inspect::{DockerContainer, NetworkEndpoint};
+use crate::lookup::{self, ContainerState};
+use crate::plugin::container_dns::RESOLVER;
+use crate::plugin::{finishing, gateway_bridge};
+use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
+use crate::{image, internals};
+
+const BANDWIDTH_LIMIT: Function = Function {
+    effect: "the bandwidth is not limited",
+    advice: "correct the label, and create the container again",
+};
+const ALLOWED_SOURCES: Function = Function {
+    effect: "packets from additional source addresses are dropped",
+    ..BANDWIDTH_LIMIT
+};
+
+/// Reason why a step has failed.
+#[derive(Debug, thiserror::Error)]
+enum StepError {
+    #[error(transparent)]
+    Interface(#[from] Error),
+    #[error(transparent)]
+    Address(#[from] WeaveCidrError),
+    #[error("it has no outbound traffic or published ports: {0}")]
+    GatewayBridge(NetError),
+    #[error("{0}")]
+    Engine(String),
+}
+
+impl From<NetError> for StepError {
+    fn from(error: NetError) -> Self {
+        Self::Interface(error.into())
+    }
+}
+
+impl StepError {
+    /// `is_awaited` says whether the container's command waits for the failed step.
+    fn into_failure(self, is_awaited: bool) -> Failure {
+        let kind = match &self {
+            Self::Interface(Error::Net(NetError::NoDocker { reason, .. })) => {
+                return Failure {
+                    kind: FailureKind::EngineSilent,
+                    reason: reason.clone(),
+                };
+            }
+            // The next attempt, or the next daemon, attaches the container.
+            Self::Interface(error) if error.is_cancelled() || error.is_stopping() => FailureKind::Other,
+            _ if is_awaited => FailureKind::Stranded,
+            _ => FailureKind::Other,
+        };
+
+        Failure {
+            kind,
+            reason: self.to_string(),
+        }
+    }
+}
+
+/// What the steps of one update share.
+#[derive(Clone)]
+pub(super) struct UpdateJob {
+    host: Arc<DockerHost>,
+    pub(super) id: ContainerId,
+    /// The running container, once it has been inspected.
+    found: Option<Arc<DockerContainer>>,
+    /// Its network namespace, unless the process has ended.
+    opened: Option<Arc<Container>>,
+    /// Its endpoints that have an interface of weave.
+    ours: Vec<EndpointId>,
+}
+
+impl UpdateJob {
+    pub(super) fn new(host: Arc<DockerHost>, id: ContainerId) -> Self {
+        Self {
+            host,
+            id,
+            found: None,
+            opened: None,
+            ours: Vec::new(),
+        }
+    }
+
+    #[tracing::instrument(name = "update", skip_all, fields(container = %self.id))]
+    pub(super) async fn run(&mut self, step: UpdateStep) -> UpdateOutcome {
+        let is_awaited = step == UpdateStep::Attach && self.requested_addresses().is_some();
+
+        self.try_run(step)
+            .await
+            .unwrap_or_else(|error| UpdateOutcome::Failed(error.into_failure(is_awaited)))
+    }
+
+    async fn try_run(&mut self, step: UpdateStep) -> Result<UpdateOutcome, StepError> {
+        match step {
+            UpdateStep::Inspect { saved } => return self.inspect(saved).await,
+            UpdateStep::Configure => return self.configure().await,
+            UpdateStep::CheckRun => return self.check_run().await,
+            UpdateStep::Report(status) => self.report(status).await?,
+            UpdateStep::EndRun => self.end_run().await,
+            UpdateStep::Forget => self.endpoints().lock(self.id.as_str()).await.forget().await,
+            UpdateStep::CloseInterfaces => Guard::CLOSED.create(&self.opened()?.ns).await?,
+            UpdateStep::DescribeDnsClient => self.describe_dns_client()?,
+            UpdateStep::DisableRestarts => {
+                lookup::disable_restarts(&self.host.docker, self.id.as_str()).await?
+            }
+            UpdateStep::Attach => self.attach().await?,
+            UpdateStep::ServeSandboxDns => self.serve_sandbox_dns().await?,
+            UpdateStep::ServeDns(endpoint) => self.serve_endpoint_dns(&endpoint).await?,
+            UpdateStep::DescribeEndpoint(endpoint) => self.describe_endpoint(&endpoint).await?,
+            UpdateStep::ConfineOnGatewayBridge => self.confine_on_gateway_bridge().await?,
+            UpdateStep::VerifyFiles { endpoint, data_roots } => {
+                self.verify_files(&endpoint, data_roots).await?
+            }
+            UpdateStep::Kill { prevents_restart } => self.kill(prevents_restart).await,
+        }
+
+        Ok(UpdateOutcome::Done)
+    }
+
+    fn endpoints(&self) -> &Endpoints {
+        &self.host.endpoints
+    }
+
+    fn found(&self) -> Result<&DockerContainer, NetError> {
+        self.found
+            .as_deref()
+            .ok_or_else(|| NetError::NotRunning(self.id.to_string()))
+    }
+
+    fn opened(&self) -> Result<&Container, NetError> {
+        self.opened
+            .as_deref()
+            .ok_or_else(|| NetError::NotRunning(self.id.to_string()))
+    }
+
+    fn is_ours(&self, endpoint: &NetworkEndpoint) -> bool {
+        self.ours.iter().any(|ours| ours.as_str() == endpoint.id)
+    }
+
+    async fn inspect(&mut self, saved: Option<SavedContainer>) -> Result<UpdateOutcome, StepError> {
+        let found = match self.find(saved).await? {
+            Some(found) if found.running => Arc::new(found),
+            Some(_) => return Ok(UpdateOutcome::Stopped),
+            None => return Ok(UpdateOutcome::Missing),
+        };
+
+        self.ours = self.endpoints_with_record(&found).await;
+        self.opened = match found.open(self.id.as_str()) {
+            Ok(opened) => Some(Arc::new(opened)),
+            Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {
+                tracing::debug!(%error, "skipping container");
+                None
+            }
+            Err(error) => return Err(error.into()),
+        };
+        self.found = Some(Arc::clone(&found));
+
+        let network = match &self.opened {
+            Some(opened) => Some(self.inspect_network(&found, opened).await?),
+            None => None,
+        };
+
+        Ok(UpdateOutcome::Running(Box::new(RunningContainer {
+            name: found.name.clone(),
+            pid: found.pid.unwrap_or_default(),
+            directory: internals::directory(&found),
+            image: found.image.clone().map(image::without_other_variables),
+            stop: StopSettings {
+                stop_signal: found.stop_signal,
+                stop_timeout: found.stop_timeout,
+            },
+            is_unready: found.is_unready,
+            is_sandbox: found.is_sandbox(),
+            waits_for_weave: found.waits_for_weave(),
+            has_restart_policy: found.has_restart_policy,
+            network,
+        })))
+    }
+
+    /// Describes the container; `None` if it doesn't exist.
+    async fn find(&self, saved: Option<SavedContainer>) -> Result<Option<DockerContainer>, NetError> {
+        if let Some(saved) = saved
+            && let Some(found) = read_running(self.id.clone(), saved).await
+        {
+            return Ok(Some(found));
+        }
+
+        let _permit = self.host.inspections.acquire().await;
+        lookup::find_at(&self.host.docker, self.id.as_str()).await
+    }
+
+    async fn endpoints_with_record(&self, found: &DockerContainer) -> Vec<EndpointId> {
+        let mut ours = Vec::new();
+
+        for endpoint in &found.endpoints {
+            let port = plugin_pair::port(&endpoint.id);
+            if !self
+                .endpoints()
+                .records(|record| record.port == port)
+                .await
+                .is_empty()
+            {
+                ours.push(EndpointId::new(&endpoint.id));
+            }
+        }
+
+        ours
+    }
+
+    async fn inspect_network(
+        &self,
+        found: &DockerContainer,
+        opened: &Container,
+    ) -> Result<ContainerNetwork, NetError> {
+        let mut has_lost_endpoint = false;
+        for endpoint in found.endpoints.iter().filter(|endpoint| !self.is_ours(endpoint)) {
+            has_lost_endpoint |= self.has_lost_interface(endpoint).await;
+        }
+
+        // A slot that is locked belongs to a `weave attach` in progress.
+        self.endpoints().adopted().await;
+        let slot = self.endpoints().try_lock(self.id.as_str());
+        let has_attachment = slot.is_none_or(|slot| slot.record().is_some());
+
+        let netlink = self.endpoints().netlink();
+        let has_abandoned_guard =
+            self.ours.is_empty() && container_guard::is_left_behind(netlink, &opened.ns).await?;
+
+        Ok(ContainerNetwork {
+            endpoints: self.ours.clone(),
+            has_lost_endpoint,
+            has_docker_network: found.endpoints.iter().any(|endpoint| endpoint.network != "none"),
+            starts_without_network: found.network_mode == "none",
+            has_attachment,
+            has_abandoned_guard,
+            may_use_raw_sockets: found.is_sandbox() && found.pid.is_some_and(may_use_raw_sockets),
+        })
+    }
+
+    /// Returns whether an endpoint is on a weave network, and its port is gone.
+    async fn has_lost_interface(&self, endpoint: &NetworkEndpoint) -> bool {
+        // An endpoint has no ID until Docker has created it.
+        if endpoint.id.is_empty() || !self.host.networks.contains(&endpoint.network_id) {
+            return false;
+        }
+
+        let port = plugin_pair::port(&endpoint.id);
+        matches!(self.endpoints().netlink().find_link(&port).await, Ok(None))
+    }
+
+    async fn report(&self, status: ContainerStatus) -> Result<(), Error> {
+        let control = self.endpoints().control();
+        let id = self.id.to_string();
+
+        match status {
+            ContainerStatus::Running => control.tell(ContainerLife::Started(id)).await?,
+            ContainerStatus::Stopped => control.tell(ContainerLife::Died(id)).await?,
+            ContainerStatus::Removed => {
+                control.tell(ContainerLife::Died(id.clone())).await?;
+                control.tell(ContainerLife::Destroyed(id)).await?;
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Returns the container's key among the clients of WeaveDNS. The ID alone is that of one of its interfaces.
+    fn client_key(&self) -> String {
+        format!("docker:{}", self.id)
+    }
+
+    /// Returns the key of the DNS server in a sandbox that doesn't use the plugin.
+    fn sandbox_key(&self) -> String {
+        format!("sandbox:{}", self.id)
+    }
+
+    fn set_dns_client(&self, client: Option<containers::Container>) {
+        let zone = self.endpoints().control().node.zone();
+        zone.write().containers.set(&self.client_key(), client);
+    }
+
+    fn describe_dns_client(&self) -> Result<(), NetError> {
+        let client = self.found()?.as_client(|endpoint| self.is_ours(endpoint));
+        self.set_dns_client(Some(client));
+
+        Ok(())
+    }
+
+    async fn end_run(&self) {
+        self.set_dns_client(None);
+        self.host.dns.leave(&self.sandbox_key()).await;
+    }
+
+    async fn serve_sandbox_dns(&self) -> Result<(), NetError> {
+        let Some(record) = self.endpoints().lock(self.id.as_str()).await.record() else {
+            return Ok(());
+        };
+
+        let key = self.sandbox_key();
+        self.host
+            .dns
+            .leave_except(&key, Some(self.opened()?.ns.id()))
+            .await;
+
+        self.serve_dns(&key, &record.port).await
+    }
+
+    async fn serve_endpoint_dns(&self, endpoint: &EndpointId) -> Result<(), NetError> {
+        // The removal of an endpoint ends its server after its record, so a server that needs the record is never left.
+        let port = plugin_pair::port(endpoint.as_str());
+        let slot = self.endpoints().lock(&port).await;
+        if slot.record().is_none() {
+            return Ok(());
+        }
+
+        self.serve_dns(endpoint.as_str(), &port).await
+    }
+
+    async fn serve_dns(&self, key: &str, port: &str) -> Result<(), NetError> {
+        let client = Asker::container(&self.client_key());
+        let served = self.host.dns.serve(key, self.opened()?.ns.clone(), client).await;
+
+        // A container that was created with `weave dns-args` asks the server on the host anyway.
+        let on_host = self.endpoints().control().dns_address();
+        let servers = &self.found()?.dns;
+        let asks_host = on_host.is_some_and(|server| servers.contains(&server.ip().to_string()));
+        RESOLVER.record(port, if asks_host { Ok(()) } else { served });
+
+        Ok(())
+    }
+
+    async fn configure(&self) -> Result<UpdateOutcome, StepError> {
+        let found = self.found()?;
+        let own_address = finishing::update(&self.host, found, &self.opened()?.ns).await?;
+
+        // Such a container may run `nft flush ruleset`, which takes its outbound traffic with it.
+        if own_address.is_some() && found.pid.is_some_and(may_configure_network) {
+            return Ok(UpdateOutcome::DoneForNow);
+        }
+
+        Ok(UpdateOutcome::Done)
+    }
+
+    async fn confine_on_gateway_bridge(&self) -> Result<(), StepError> {
+        let netlink = self.endpoints().netlink();
+        let confined =
+            gateway_bridge::confine(netlink, &self.host.docker, self.id.as_str(), &self.opened()?.ns);
+
+        match confined.await {
+            Err(error @ NetError::NoDocker { .. }) => Err(error.into()),
+            confined => confined.map_err(StepError::GatewayBridge),
+        }
+    }
+
+    async fn verify_files(
+        &self,
+        endpoint: &EndpointId,
+        data_roots: BTreeSet<PathBuf>,
+    ) -> Result<(), StepError> {
+        let verified = internals::verify(data_roots, &self.host.docker, self.found()?).await;
+        let verified = verified.map_err(|error| error.to_string());
+
+        internals::EARLY_RULES.record(&plugin_pair::port(endpoint.as_str()), verified.clone());
+        verified.map_err(StepError::Engine)
+    }
+
+    async fn check_run(&self) -> Result<UpdateOutcome, StepError> {
+        let id = self.id.as_str();
+        let found = self.found.as_ref();
+
+        if found.is_some_and(|found| matches!(found.open(id), Err(NetError::Died(_)))) {
+            return Ok(UpdateOutcome::Stopped);
+        }
+
+        match lookup::container_state(&self.host.docker, id).await {
+            ContainerState::Running(pid) if found.is_none_or(|found| found.pid == Some(pid)) => {
+                Ok(UpdateOutcome::Done)
+            }
+            ContainerState::Unknown => Err(StepError::Engine("Docker does not answer".to_owned())),
+            _ => Ok(UpdateOutcome::Stopped),
+        }
+    }
+
+    async fn kill(&self, prevents_restart: bool) {
+        let docker = &self.host.docker;
+        let id = self.id.as_str();
+        let Some(pid) = self.found.as_ref().and_then(|found| found.pid) else {
+            return;
+        };
+
+        let killed = if prevents_restart {
+            lookup::kill(docker, id).await
+        } else {
+            // `kill_if` opens the process before it asks Docker, so it never kills another process that reuses the PID.
+            let is_same =
+                || async { lookup::container_state(docker, id).await == ContainerState::Running(pid) };
+            let killed = weave_linux::process::kill::kill_if(pid, is_same).await;
+            killed.map_err(|error| NetError::kernel("kill the container's first process", error))
+        };
+
+        if let Err(error) = killed {
+            tracing::warn!(%error, "cannot kill container");
+        }
+    }
+
+    /// Returns the addresses for which the container's command waits, if it was created through the API proxy.
+    fn requested_addresses(&self) -> Option<WeaveCidr> {
+        let found = self.found.as_ref().filter(|found| found.waits_for_weave())?;
+
+        found.requested_addresses(self.host.proxy.default_ipalloc).ok()
+    }
+
+    /// Attaches a container that asks for addresses, or that was attached before.
+    async fn attach(&self) -> Result<(), StepError> {
+        let found = self.found()?;
+        if found.waits_for_weave()
+            && let Err(reason) = found.requested_addresses(self.host.proxy.default_ipalloc)
+        {
+            tracing::info!(%reason, "not attaching container");
+        }
+
+        let requested = self.requested_addresses();
+        let slot = self.endpoints().lock(&found.id).await;
+        let has_port = slot.port().await?.is_some();
+
+        // `weave attach` holds for all runs, but the proxy's options are read anew for each.
+        let earlier = slot
+            .record()
+            .filter(|earlier| earlier.runtime == Runtime::Docker || (has_port && requested.is_none()));
+        if requested.is_none() && earlier.is_none() {
+            return Ok(());
+        }
+
+        let record = self.attachment_record(earlier, requested.is_some()).await?;
+        let words = requested.as_ref().map_or(Ok(Vec::new()), WeaveCidr::requests)?;
+        if found.inherits_addresses() {
+            self.check_addresses_of_image(&words).await?;
+        }
+
+        let request = Request {
+            wanted: words.iter().map(|(_, wanted)| wanted.clone()).collect(),
+            is_from_image: found.inherits_addresses(),
+            // Scripts for Weave Net start containers before the other hosts are up.
+            timeout: None,
+            ..record.into()
+        };
+
+        match slot.attach(request).await {
+            Ok(attached) => {
+                attached.log();
+                Ok(())
+            }
+            Err(Error::Address { position, source }) => {
+                Err(blame_word(words.get(position).map(|(word, _)| *word), *source))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn attachment_record(&self, earlier: Option<Record>, is_proxied: bool) -> Result<Record, Error> {
+        let found = self.found()?;
+        let mut record = found.record(self.opened()?).await?;
+
+        match earlier {
+            Some(earlier) => record.options = earlier.options,
+            None => record.runtime = Runtime::Proxy,
+        }
+
+        if record.options.bandwidth.is_none() {
+            record.container.limits = found.bandwidth()?;
+        }
+        record.container.sources = found.sources()?;
+
+        if is_proxied {
+            let proxy = &self.host.proxy;
+            record.options.multicast_route |= proxy.multicast_route;
+            record.options.rewrite_hosts |= proxy.rewrite_hosts;
+            record.options.dns |= proxy.dns && found.wants_dns();
+        }
+
+        Ok(record)
+    }
+
+    /// Checks that an image doesn't take an address that is in use.
+    async fn check_addresses_of_image(&self, words: &[(&str, Wanted)]) -> Result<(), StepError> {
+        for (word, wanted) in words {
+            if let Wanted::Exact(address) = wanted {
+                let checked = self
+                    .endpoints()
+                    .check_unused(self.id.as_str(), address.ip())
+                    .await;
+                checked.map_err(|error| blame_word(Some(word), error))?;
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Completes the record of an interface of the plugin, which Docker has not told whose it is.
+    async fn describe_endpoint(&self, id: &EndpointId) -> Result<(), Error> {
+        let found = self.found()?;
+        let port = plugin_pair::port(id.as_str());
+
+        let slot = self.endpoints().lock(&port).await;
+        let endpoint = found.endpoints.iter().find(|endpoint| endpoint.id == id.as_str());
+        let Some(endpoint) = endpoint.filter(|_| slot.record().is_some()) else {
+            return Ok(());
+        };
+
+        let mut record = found.record(self.opened()?).await?;
+        record.runtime = Runtime::Plugin;
+        record.options.dns = true;
+        record.container.has_fixed_address = endpoint.has_fixed_address();
+        record.container.dns_names.extend(self.dns_names(found, endpoint));
+
+        // Docker has started the container, so an invalid label cannot refuse it any more.
+        let limited = found.bandwidth().map(|limits| record.container.limits = limits);
+        BANDWIDTH_LIMIT.record(&port, limited);
+        let allowed = found.sources().map(|sources| record.container.sources = sources);
+        ALLOWED_SOURCES.record(&port, allowed);
+
+        match slot.attach(record.into()).await {
+            Ok(attached) => drop(attached.log()),
+            // Docker has taken the interface back, and is about to remove it.
+            Err(Error::Net(NetError::NotAttached) | Error::Control(RequestError::Stopping)) => return Ok(()),
+            Err(error) => return Err(error),
+        }
+
+        let zone = self.endpoints().control().node.zone();
+        zone.write().containers.mark_described(&port);
+
+        Ok(())
+    }
+
+    /// Returns the names that WeaveDNS gets for an endpoint.
+    fn dns_names(&self, found: &DockerContainer, endpoint: &NetworkEndpoint) -> Vec<String> {
+        let Some(domain) = &self.endpoints().settings().domain else {
+            return Vec::new();
+        };
+        let mut all: Vec<String> = names(found, endpoint, domain).into_iter().collect();
+
+        // On the default network, a host name with a domain counts only if that is the local one.
+        if let Some(hostname) = &found.hostname
+            && self.is_on_named_network(endpoint)
+        {
+            all.push(qualify(hostname, domain));
+        }
+
+        all
+    }
+
+    fn is_on_named_network(&self, endpoint: &NetworkEndpoint) -> bool {
+        let networks = self.endpoints().control().node.networks();
+        let address = endpoint.address.as_deref().unwrap_or_default();
+
+        address
+            .parse()
+            .is_ok_and(|address| networks.at(address).is_some())
+    }
+}
+
+/// Attributes an error to the word of `WEAVE_CIDR` that has caused it.
+fn blame_word(word: Option<&str>, error: Error) -> StepError {
+    match word {
+        Some(word) if !error.is_stopping() && !error.is_cancelled() => StepError::Address(WeaveCidrError {
+            word: word.to_owned(),
+            reason: error.to_string(),
+        }),
+        _ => error.into(),
+    }
+}
+
+/// Returns the names of a container on one network in the local domain: its name, its host name and its aliases.
+fn names(container: &DockerContainer, endpoint: &NetworkEndpoint, domain: &str) -> BTreeSet<String> {
+    let hostname = container.hostname.as_ref().filter(|_| container.fqdn().is_none());
+    let aliases = endpoint.aliases.iter().flatten();
+
+    // Docker makes the short ID the host name and an alias; users did not ask for that name.
+    let short_id = container.id.get(..12);
+
+    aliases
+        .chain(hostname)
+        .chain([&container.name])
+        .filter(|name| !name.is_empty() && Some(name.as_str()) != short_id)
+        .map(|name| qualify(name, domain))
+        .collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Docker 26 no longer lists the host name among the aliases.
+    #[test]
+    fn names_come_from_name_hostname_and_aliases() {
+        let id = "db23456789abcdef".repeat(4);
+        let container: DockerContainer = serde_json::from_value(json!({
+            "Id": id, "Name": "/web", "Config": {"Hostname": "front", "Domainname": ""},
+            "NetworkSettings": {"Networks": {"gone": null, "weave": {
+                "Aliases": ["db", "a.sub.Weave.local", "db.example.com", &id[..12]], "EndpointID": "e"}}}}))
+        .unwrap();
+        let expected = [
+            "a.sub.Weave.local",
+            "db.example.com.weave.local.",
+            "db.weave.local.",
+            "front.weave.local.",
+            "web.weave.local.",
+        ];
+        assert_eq!(
+            Vec::from_iter(names(&container, &container.endpoints[0], "weave.local.")),
+            expected
+        );
+    }
+}
