@@ -143,7 +143,11 @@ impl<'a> Engine<'a> {
         Ok(engine)
     }
 
-    fn start_with_args(host: &'a Host, extra_args: &[&str]) -> Result<Self> {
+    /// As [`Engine::start`], with further options of `dockerd`.
+    ///
+    /// # Errors
+    /// As [`Engine::start`].
+    pub fn start_with_args(host: &'a Host, extra_args: &[&str]) -> Result<Self> {
         let mut engine = Self::prepare(host)?;
         Self::make_bridge(host)?;
         engine.start_dockerd_with(extra_args)?;

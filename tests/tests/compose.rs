@@ -1,7 +1,7 @@
 //! Test of the Compose file in docs/reference/compose.md, unchanged, on three Docker engines.
 
 use anyhow::{Context, Result, ensure};
-use weave_tests::engine::{Engine, directory, need};
+use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
@@ -23,6 +23,7 @@ impl<'a> Server<'a> {
     fn start(lab: &'a Lab, number: usize) -> Result<Self> {
         let host = lab.host(number)?;
         let engine = Engine::start(host)?;
+        engine.install_compose()?;
         let directory = directory(host)?;
         host.exec(&["sh", "-c", IMAGES, "sh", &directory.display().to_string()])?
             .ok()?;
@@ -42,10 +43,13 @@ impl<'a> Server<'a> {
         })
     }
 
-    /// Runs `docker compose ARGS…`. Debian calls the program `docker-compose`.
+    /// Runs `docker compose ARGS…`.
     fn compose(&self, args: &[&str]) -> Result<String> {
-        let all = [&["env", "--chdir", &self.project, "docker-compose"], args].concat();
-        self.engine.host().exec(&all)?.ok()
+        self.engine.sh(&format!(
+            "cd '{}'; docker compose {}",
+            self.project,
+            args.join(" ")
+        ))
     }
 
     /// Returns the IDs of the service's containers on this host.
@@ -99,10 +103,9 @@ impl<'a> Server<'a> {
 }
 
 #[test]
-#[ignore = "needs root"]
+#[ignore = "needs root, Compose 2"]
 fn services_on_three_servers_find_each_other() {
     Plan::mesh(3).test("compose", |lab: &Lab| {
-        need("docker-compose")?;
         let one = Server::start(lab, 1)?;
         let mut two = Server::start(lab, 2)?;
         let three = Server::start(lab, 3)?;
@@ -122,7 +125,7 @@ fn services_on_three_servers_find_each_other() {
                 &server.project,
                 service,
             ];
-            server.engine.host().weave(&setup)?.ok()?;
+            server.engine.weave(&setup)?.ok()?;
         }
 
         // Each server runs one service. Every container resolves and reaches all services by name.

@@ -1,6 +1,7 @@
 //! Named networks (control.md 11).
 
 mod attach;
+mod bridge;
 mod cli;
 mod compose;
 mod frames;

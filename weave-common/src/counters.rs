@@ -39,6 +39,8 @@ counters! {
     encap_device,
     /// Passed from a container to the bridge.
     to_bridge,
+    /// Passed from a container to the gateway of its named network.
+    to_gateway,
     /// Delivered from the underlay to a container.
     decap,
     /// Delivered from the VXLAN device to a container.

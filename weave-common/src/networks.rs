@@ -2,8 +2,10 @@
 
 use bytemuck::{Pod, Zeroable};
 
-/// Maximum number of entries of `SUBNETS`: both families of all networks, before and after a change.
-pub const MAX_SUBNETS: u32 = 32768;
+/// Maximum number of entries of `SUBNETS`: subnet and gateway in both families of all networks, before and after a change.
+pub const MAX_SUBNETS: u32 = 65536;
+/// Maximum number of entries of `GATEWAYS`.
+pub const MAX_GATEWAYS: u32 = 4096;
 /// Maximum number of entries of `MEMBERS`.
 pub const MAX_MEMBERS: u32 = 16384;
 
@@ -15,6 +17,8 @@ pub type NetworkId = u32;
 pub const DEFAULT: NetworkId = 0;
 /// Flag in the ID of a network that has no exit.
 pub const INTERNAL: NetworkId = 1;
+/// Flag in the value of `SUBNETS` for the address of a network's gateway. It is not a part of the ID.
+pub const GATEWAY: NetworkId = 2;
 /// ID of a network that has no ports.
 pub const NOBODY: NetworkId = u32::MAX;
 
@@ -29,4 +33,27 @@ pub struct Member {
     pub network: NetworkId,
 }
 
-crate::map_types!(Member);
+/// Value of `GATEWAYS`, whose keys are IDs of networks.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Pod, Zeroable)]
+pub struct Gateway {
+    /// Interface index of Docker's bridge, which has the gateway's address.
+    pub bridge: u32,
+    /// Interface index of its link, a port of the weave bridge.
+    pub link: u32,
+}
+
+/// First bytes of the MAC address of each gateway. It is a locally administered unicast address.
+pub const GATEWAY_MAC_PREFIX: [u8; 2] = [0x02, 0x77];
+
+/// Returns the MAC address that the gateway of a network has on all hosts. It ends with the first address of the subnet.
+#[must_use]
+#[inline(always)]
+pub fn gateway_mac(network: NetworkId) -> [u8; 6] {
+    let [first, second] = GATEWAY_MAC_PREFIX;
+    let [a, b, c, d] = (network & !(INTERNAL | GATEWAY)).to_be_bytes();
+
+    [first, second, a, b, c, d]
+}
+
+crate::map_types!(Member, Gateway);

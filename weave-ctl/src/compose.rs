@@ -91,7 +91,7 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
             out(&describe(&done));
         }
         Action::Undo(after) => {
-            let removed = undo(&args.project.followed_by(after)).await?;
+            let removed = undo(&args.project.followed_by(after), env).await?;
             if removed.is_empty() {
                 out("The project has no file of weave, so there is nothing to undo.\n");
             } else {

@@ -1,5 +1,7 @@
 //! `weave network`: named networks (docs/reference/networks.md).
 
+use std::net::Ipv4Addr;
+
 use serde_json::json;
 use weave_api_types::network::NetworkState;
 use weave_api_types::v1::networks::{CreateNetwork, ListNetworks, NetworkInfo};
@@ -47,6 +49,9 @@ enum Action {
         /// Subnet that no other network of the cluster overlaps [default: a free one]
         #[arg(long, value_name = "CIDR", value_parser = Cidr::parse_subnet)]
         subnet: Option<Cidr>,
+        /// Address at which containers reach their own host and the outside [default: the first of the subnet]
+        #[arg(long, value_name = "ADDRESS", requires = "subnet")]
+        gateway: Option<Ipv4Addr>,
         /// Give the network no exit: through it, containers reach nothing outside its subnet
         #[arg(long)]
         internal: bool,
@@ -79,12 +84,14 @@ pub(super) async fn network(args: NetworkArgs, env: &Env) -> Outcome {
         Action::Create {
             name,
             subnet,
+            gateway,
             internal,
             format,
         } => {
             let request = CreateNetwork {
                 name,
                 subnet,
+                gateway,
                 internal: internal.then_some(true),
             };
             let creating = weave_operations::network::create(&request, env);

@@ -4,14 +4,14 @@ use aya_ebpf::programs::TcContext;
 use weave_common::allowed::Authority;
 use weave_common::{Config, MacEntry, MacKey};
 
-use crate::flow_cache;
 use crate::maps::{LIMITED, MACS, count, mac, peer, source};
 use crate::packet::is_group;
+use crate::{flow_cache, networks};
 
-/// Returns whether `address` is a valid source of a frame. A refusal is counted.
+/// Returns whether `address` is a valid source of a frame from a container or a peer. A refusal is counted.
 #[inline(always)]
 pub fn is_valid_source(ctx: &TcContext, address: [u8; 6]) -> bool {
-    let valid = !is_group(address) && address != [0; 6];
+    let valid = !is_group(address) && address != [0; 6] && !networks::is_gateway_mac(address);
     if !valid {
         count!(ctx, drop_bad_source_mac);
     }

@@ -9,6 +9,9 @@
 //! container's port  --egress---> weave_pod_in      network policy, for frames from the bridge and from this host
 //! secondary port    --ingress--> weave_count_out   counts aggregates; weave_pod_out follows while policies exist
 //! secondary port    --egress---> weave_count_in    the same, before weave_pod_in
+//! Docker's bridge   --ingress--> weave_gate        drops the frames of interfaces that are not on the weave bridge yet
+//! Docker's bridge   --egress---> weave_from_gw     frames of this host and from outside, to the containers of a named network
+//! link to it        --egress---> weave_to_gw       floods and queued frames of containers, to their gateway
 //! bridge            --ingress--> weave_to_host     Kubernetes: egress rules, for translated frames to this host and beyond
 //! other interfaces  --egress---> weave_exit        Kubernetes: the same, for overlays without BPF, and behind IPVS
 //! underlay device   --ingress--> weave_underlay    VXLAN packets for this host or for others
@@ -33,6 +36,7 @@ mod encap;
 mod esp;
 mod flood;
 mod flow_cache;
+mod gateway;
 mod guard;
 mod heartbeat;
 mod host_nat;
@@ -155,6 +159,24 @@ fn count_unless_filtered(ctx: &TcContext, direction: Direction) {
     if !policy::is_enabled() {
         aggregates::count(ctx, packet::ifindex(ctx), direction, false);
     }
+}
+
+/// Ingress of Docker's bridge for a named network.
+#[classifier]
+pub fn weave_gate(ctx: TcContext) -> i32 {
+    gateway::gate(&ctx)
+}
+
+/// Egress of that bridge.
+#[classifier]
+pub fn weave_from_gw(ctx: TcContext) -> i32 {
+    gateway::from_host(&ctx)
+}
+
+/// Egress of the port that links the weave bridge to it.
+#[classifier]
+pub fn weave_to_gw(ctx: TcContext) -> i32 {
+    gateway::from_weave_bridge(&ctx)
 }
 
 /// Ingress of an underlay device.

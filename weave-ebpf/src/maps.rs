@@ -5,7 +5,7 @@ use aya_ebpf::macros::btf_map;
 use aya_ebpf::programs::TcContext;
 use weave_common::allowed::{self, MAX_PREFIXES};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
-use weave_common::networks::{MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
+use weave_common::networks::{Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
     Config, Counters, EVENT_RING_SIZE, FloodHops, Heartbeat, Ipv6, MAX_PEERS, MAX_SOURCES, MacEntry, MacKey,
     NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
@@ -75,6 +75,10 @@ pub static SUBNETS: LpmTrie<Ipv6, NetworkId, { MAX_SUBNETS as usize }> = LpmTrie
 /// Networks of the ports.
 #[btf_map]
 pub static MEMBERS: HashMap<Member, u32, { MAX_MEMBERS as usize }, ON_DEMAND> = HashMap::new();
+
+/// Gateways on this host, by network.
+#[btf_map]
+pub static GATEWAYS: HashMap<NetworkId, Gateway, { MAX_GATEWAYS as usize }, ON_DEMAND> = HashMap::new();
 
 /// Addresses that each host may use. Read only with [`Config::CHECKS_ADDRESSES`].
 #[btf_map]

@@ -8,6 +8,9 @@
 //! | in two networks | nobody's |
 //! | one in a network, one outside the allocation range | that network; nobody's if it is internal, unless the other address is confined to the link |
 //! | both outside the range, or none | the default network |
+//!
+//! A frame that claims the address of a gateway is nobody's too, unless it has the gateway's MAC address. No container and no
+//! peer can send from that (`learn.rs`).
 
 use core::mem::offset_of;
 
@@ -19,14 +22,16 @@ use network_types::arp::ArpHdr;
 use network_types::eth::EthHdr;
 use network_types::icmp::Icmpv6Hdr;
 use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
-use weave_common::networks::{DEFAULT, INTERNAL, Member, NOBODY, NetworkId};
-use weave_common::policy::ICMPV6;
+use weave_common::networks::{
+    DEFAULT, GATEWAY, GATEWAY_MAC_PREFIX, INTERNAL, Member, NOBODY, NetworkId, gateway_mac,
+};
+use weave_common::policy::{ICMPV6, mac_word};
 use weave_common::{Config, Ipv6, ipv4_mapped};
 
 use crate::maps::{MEMBERS, SUBNETS, count};
 use crate::packet::{DROP, ETH_LEN, ETH_P_ARP, ETH_P_IP, ETH_P_IPV6, is_group, store};
 use crate::spoof::skip_tags;
-use crate::spoof_ipv6::{HOP_BY_HOP, NEIGHBOUR_SOLICITATION};
+use crate::spoof_ipv6::{HOP_BY_HOP, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION};
 
 /// Stands for the network of an address that is outside the allocation range.
 const OUTSIDE: NetworkId = NOBODY - 1;
@@ -35,6 +40,61 @@ const ON_LINK: NetworkId = NOBODY - 2;
 
 /// Offset of the next header's type in an untagged IPv6 frame, in bytes.
 const IPV6_NEXT: usize = ETH_LEN + offset_of!(Ipv6Hdr, next_hdr);
+
+/// Networks of a frame's two addresses, as [`address_network`] returns them.
+#[derive(Clone, Copy)]
+struct Ends {
+    source: NetworkId,
+    destination: NetworkId,
+}
+
+/// Returns the network of the frame.
+#[inline(always)]
+pub fn of_frame(ctx: &TcContext) -> NetworkId {
+    // SAFETY: a call within BPF, with the context of this program.
+    unsafe { frame_network(ctx.skb.skb, 0) }
+}
+
+/// Returns whether the frame is for the address of a gateway, or asks for its owner.
+#[inline(always)]
+pub fn is_to_gateway(ctx: &TcContext) -> bool {
+    // SAFETY: a call within BPF, with the context of this program.
+    is_gateway(unsafe { end_network(ctx.skb.skb, 1) })
+}
+
+/// Returns whether the frame's source is an address of the allocation range or of a named network, and no gateway.
+#[inline(always)]
+pub fn is_from_container(ctx: &TcContext) -> bool {
+    // SAFETY: a call within BPF, with the context of this program.
+    let source = unsafe { end_network(ctx.skb.skb, 0) };
+
+    !matches!(source, OUTSIDE | ON_LINK) && !is_gateway(source)
+}
+
+/// Returns whether a MAC address is that of any network's gateway.
+#[inline(always)]
+pub fn is_gateway_mac(mac: [u8; 6]) -> bool {
+    is_gateway_word(mac_word(mac))
+}
+
+/// As [`is_gateway_mac`], for the result of [`mac_word`].
+#[inline(always)]
+pub fn is_gateway_word(mac: u64) -> bool {
+    if mac as u16 != u16::from_le_bytes(GATEWAY_MAC_PREFIX) {
+        return false;
+    }
+
+    let first_address = ((mac >> 16) as u32).to_le_bytes();
+    let [high, low] = ipv4_mapped(first_address);
+
+    address_network(high, low) & !INTERNAL == u32::from_be_bytes(first_address)
+}
+
+/// Returns whether a result of [`address_network`] stands for a gateway.
+#[inline(always)]
+fn is_gateway(network: NetworkId) -> bool {
+    network < ON_LINK && network & GATEWAY != 0
+}
 
 /// Returns whether `port` is on the network of the frame at byte `start`.
 #[inline(always)]
@@ -57,9 +117,7 @@ pub fn may_receive(ctx: &TcContext, port: u32) -> bool {
 /// Returns whether an address is in the frame's network.
 #[inline(always)]
 pub fn includes(ctx: &TcContext, ip: Ipv6) -> bool {
-    // SAFETY: a call within BPF, with the context of this program.
-    let network = unsafe { frame_network(ctx.skb.skb, 0) };
-    network == common_network(address_network(ip[0], ip[1]), ON_LINK)
+    of_frame(ctx) == common_network(address_network(ip[0], ip[1]), ON_LINK)
 }
 
 /// Returns the verdict on a frame that a container has sent to a network that it is not on.
@@ -98,12 +156,45 @@ extern "C" fn has_member(network: NetworkId, port: u32) -> u32 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 unsafe extern "C" fn frame_network(skb: *mut __sk_buff, start: u32) -> NetworkId {
-    read_network(&TcContext::new(skb), start as usize).unwrap_or(DEFAULT)
+    let ctx = &TcContext::new(skb);
+    let start = start as usize;
+    let Some(Ends { source, destination }) = read_ends(ctx, start) else {
+        return DEFAULT;
+    };
+
+    if is_gateway(source) && ctx.load(start + offset_of!(EthHdr, src_addr)) != Ok(gateway_mac(source)) {
+        return NOBODY;
+    }
+
+    common_network(without_flag(source), without_flag(destination))
+}
+
+/// Returns the network of the frame's source (0) or destination (1), as [`address_network`] does.
+///
+/// # Safety
+/// `skb` is the context of the running program.
+#[unsafe(no_mangle)]
+#[inline(never)]
+unsafe extern "C" fn end_network(skb: *mut __sk_buff, end: u32) -> NetworkId {
+    match read_ends(&TcContext::new(skb), 0) {
+        Some(ends) if end == 0 => ends.source,
+        Some(ends) => ends.destination,
+        None => ON_LINK,
+    }
+}
+
+#[inline(always)]
+fn without_flag(network: NetworkId) -> NetworkId {
+    if is_gateway(network) {
+        network & !GATEWAY
+    } else {
+        network
+    }
 }
 
 /// Returns `None` if the frame has no IP addresses.
 #[inline(always)]
-fn read_network(ctx: &TcContext, start: usize) -> Option<NetworkId> {
+fn read_ends(ctx: &TcContext, start: usize) -> Option<Ends> {
     let ether_type = ctx.load(start + offset_of!(EthHdr, ether_type)).ok()?;
     let (protocol, at) = skip_tags(ctx, ether_type, start + ETH_LEN);
     let [source, destination] = match protocol {
@@ -113,12 +204,24 @@ fn read_network(ctx: &TcContext, start: usize) -> Option<NetworkId> {
         ETH_P_IPV6 if at == ETH_LEN && is_group_solicitation(ctx) => {
             [offset_of!(Ipv6Hdr, src_addr), Ipv6Hdr::LEN + Icmpv6Hdr::LEN]
         }
+        // An advertisement speaks for its target, whatever its source is.
+        ETH_P_IPV6 if advertises_gateway(ctx, at) => {
+            [Ipv6Hdr::LEN + Icmpv6Hdr::LEN, offset_of!(Ipv6Hdr, dst_addr)]
+        }
         ETH_P_IPV6 => [offset_of!(Ipv6Hdr, src_addr), offset_of!(Ipv6Hdr, dst_addr)],
         _ => return None,
     };
     let source = network_at(ctx, protocol, at + source)?;
     let destination = network_at(ctx, protocol, at + destination).unwrap_or(OUTSIDE);
-    Some(common_network(source, destination))
+    Some(Ends { source, destination })
+}
+
+/// Returns whether the IPv6 packet at byte `at` is a neighbour advertisement for the address of a gateway.
+#[inline(always)]
+fn advertises_gateway(ctx: &TcContext, at: usize) -> bool {
+    ctx.load(at + offset_of!(Ipv6Hdr, next_hdr)) == Ok(ICMPV6)
+        && ctx.load(at + Ipv6Hdr::LEN) == Ok(NEIGHBOUR_ADVERTISEMENT)
+        && network_at(ctx, ETH_P_IPV6, at + Ipv6Hdr::LEN + Icmpv6Hdr::LEN).is_some_and(is_gateway)
 }
 
 /// Returns whether an untagged IPv6 frame is a neighbour solicitation to a multicast group.
@@ -140,7 +243,8 @@ fn network_at(ctx: &TcContext, protocol: u16, at: usize) -> Option<NetworkId> {
     Some(address_network(ip[0], ip[1]))
 }
 
-/// Returns the network of the address with these two halves, or [`OUTSIDE`] or [`ON_LINK`].
+/// Returns the network of the address with these two halves, or [`OUTSIDE`] or [`ON_LINK`]. A gateway has the flag
+/// [`GATEWAY`].
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn address_network(high: u64, low: u64) -> NetworkId {

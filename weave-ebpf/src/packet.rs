@@ -209,6 +209,24 @@ pub fn ifindex(ctx: &TcContext) -> u32 {
     unsafe { (*ctx.skb.skb).ifindex }
 }
 
+/// Returns the index of the interface at which the packet has arrived; 0 if this host has made or reassembled it.
+#[inline(always)]
+pub fn ingress_ifindex(ctx: &TcContext) -> u32 {
+    // SAFETY: reads a field of the context.
+    unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() }
+}
+
+/// Returns whether a socket owns the packet. Routing takes that from the packets of others.
+#[inline(always)]
+pub fn has_socket(ctx: &TcContext) -> bool {
+    // SAFETY: reads a field of the context, and only compares it with null.
+    unsafe {
+        !(&raw const (*ctx.skb.skb).__bindgen_anon_2.sk)
+            .read_volatile()
+            .is_null()
+    }
+}
+
 /// Returns whether the frame has a VLAN tag that the kernel keeps in the context, not in the packet.
 #[inline(always)]
 pub fn has_vlan_tag(ctx: &TcContext) -> bool {

@@ -8,7 +8,7 @@ use crate::maps::{config, count, mac, source};
 use crate::packet::{DROP, NEXT, OK, eth, ifindex, is_group, redirect, redirect_peer};
 use crate::shortcut::Cleared;
 use crate::transmit::{Origin, pass_to_bridge, send_to_peer};
-use crate::{allowed, answer, host_nat, learn, networks, policy, resolve, spoof, substitute};
+use crate::{allowed, answer, gateway, host_nat, learn, networks, policy, resolve, spoof, substitute};
 
 #[inline(always)]
 pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
@@ -49,6 +49,12 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     } else {
         mac(eth.dst_addr)
     };
+    if to.is_none()
+        && !is_limited
+        && let Some(verdict) = gateway::from_port(ctx, &eth)
+    {
+        return verdict;
+    }
     let peer = match to {
         Some(to) if to.flags & MacEntry::LOCAL == 0 => allowed::route(ctx, config, to.peer.into()),
         _ => allowed::ALL,

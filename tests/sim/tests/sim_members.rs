@@ -20,6 +20,7 @@ fn create_network(world: &mut World<Daemon>) -> Cidr {
         name: "shop".parse().unwrap(),
         subnet: Some(subnet),
         internal: None,
+        gateway: weave_types::network::GatewayChoice::NoneIfNew,
     };
     world.send_request(
         0,

@@ -80,6 +80,7 @@ impl Cluster {
             name: name.parse().unwrap(),
             subnet: subnet.map(|subnet| subnet.parse().unwrap()),
             internal: None,
+            gateway: weave_types::network::GatewayChoice::NoneIfNew,
         };
         self.ask(node, Request::Hold(spec, Holder::User, Vec::new()));
     }
@@ -478,6 +479,7 @@ fn an_external_subnet_exists_only_for_the_hosts_that_accept_it() {
         name: "mail".parse().unwrap(),
         subnet: EXTERNAL.parse().ok(),
         internal: None,
+        gateway: weave_types::network::GatewayChoice::NoneIfNew,
     };
     let route = Route {
         destination: "172.22.0.0/16".parse().unwrap(),

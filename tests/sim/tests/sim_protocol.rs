@@ -49,6 +49,7 @@ fn record() -> Value {
         name: "shop".parse().unwrap(),
         subnet: None,
         internal: None,
+        gateway: weave_types::network::GatewayChoice::NoneIfNew,
     };
     let address = world.start_container(0, "web");
     for request in [

@@ -8,9 +8,9 @@ use anyhow::Result;
 
 use super::PER_LAB;
 use super::config::{
-    ADMIN, AttachMethod, BRIDGED, Config, Container, FLOATING, Firewall, HOSTS, INTERNAL, MEMBER, METADATA,
-    Membership, NAMES, NAMESPACES, NETWORKS, PORTS, PROJECT, PUBLIC, Presence, SUBNETS, Service, ServiceKind,
-    in_subnet, is_named, lan, on_docker0, on_gwbridge, uplink,
+    ADMIN, AttachMethod, BRIDGED, Config, Container, DEFAULT, FLOATING, Firewall, HOSTS, MEMBER, METADATA,
+    Membership, NAMED, NAMES, NAMESPACES, NETWORKS, PORTS, PROJECT, PUBLIC, Presence, SUBNETS, Service,
+    ServiceKind, in_subnet, is_named, lan, on_docker0, on_gwbridge, uplink,
 };
 use super::rules::{Action, App, Direction, Peers, Policy, Rule, Tier};
 use crate::random::Random;
@@ -380,8 +380,8 @@ impl Dice {
         let eth0 = match method {
             AttachMethod::Command | AttachMethod::Proxy => self.random.chance(50).then(|| on_docker0(last)),
             AttachMethod::Plugin => {
-                let has_exit = subnets.iter().any(|subnet| NETWORKS[*subnet] != INTERNAL);
-                has_exit.then(|| on_gwbridge(last))
+                let is_on = |network| subnets.iter().any(|subnet| NETWORKS[*subnet] == network);
+                (is_on(DEFAULT) && !is_on(NAMED)).then(|| on_gwbridge(last))
             }
             AttachMethod::Cni => None,
         };

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Some containers also have an `eth0` on one of Docker's bridges, which masquerade: `docker_gwbridge` for those of the plugin,
-//! otherwise `docker0`. Their default route then leads there. For `Host(n)`, `Lan(n)` also plays a server on the internet and
+//! otherwise `docker0`. Their default route then leads there. Docker's own containers on [`NAMED`] use its [`GATEWAY`] instead. For `Host(n)`, `Lan(n)` also plays a server on the internet and
 //! the cloud's metadata service.
 
 use std::collections::BTreeMap;
@@ -45,6 +45,8 @@ pub(super) const FLOATING: u8 = 251;
 pub(super) const DOCKER0: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
 /// Address of a host with an engine on `docker_gwbridge`.
 pub(super) const GWBRIDGE: Ipv4Addr = Ipv4Addr::new(172, 18, 0, 1);
+/// Address of a host with an engine on Docker's bridge for [`NAMED`].
+pub(super) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 40, 3, 1);
 /// Address of each [`Node::Bridged`], above those that an engine allocates.
 pub(super) const BRIDGED: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 200);
 /// Address of a server on the internet.
@@ -167,6 +169,11 @@ pub(super) struct Container {
 }
 
 impl Container {
+    /// Returns whether Docker has given it a default route through [`GATEWAY`].
+    pub fn uses_gateway(&self) -> bool {
+        self.method == AttachMethod::Plugin && self.subnets.iter().any(|subnet| NETWORKS[*subnet] == NAMED)
+    }
+
     /// Returns whether the container is on the network of an address.
     pub fn shares_network(&self, ip: Ipv4Addr) -> bool {
         self.addresses
@@ -371,6 +378,11 @@ impl Config {
         (ip, self.container_at(ip).map(|container| container.app))
     }
 
+    /// Returns whether a host may be the gateway for an address. It is from the first start of one of Docker's containers there.
+    pub fn may_be_gateway_for(&self, host: usize, ip: Ipv4Addr) -> bool {
+        self.hosts[host].has_engine && network_of(ip) == Some(NAMED)
+    }
+
     /// Returns a host's place in the subnet of an address.
     pub fn presence(&self, host: usize, ip: Ipv4Addr) -> Presence {
         subnet_of(ip).map_or_else(Presence::default, |subnet| self.hosts[host].subnets[subnet])
@@ -380,6 +392,7 @@ impl Config {
     pub fn router(&self, container: &Container) -> Option<Ipv4Addr> {
         match container.eth0 {
             Some(address) => docker_gateway(address),
+            None if container.uses_gateway() => Some(GATEWAY),
             None => self.host_on_weave(container),
         }
     }

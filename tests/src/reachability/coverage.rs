@@ -6,8 +6,7 @@ use anyhow::Result;
 
 use super::changes::{Change, Dice, Stage};
 use super::config::{
-    AttachMethod, Config, Container, DEFAULT, GWBRIDGE, MEMBER, Membership, SUBNETS, ServiceKind,
-    docker_gateway, in_subnet, network_of,
+    AttachMethod, Config, Container, DEFAULT, MEMBER, Membership, SUBNETS, ServiceKind, in_subnet, network_of,
 };
 use super::model::Expected;
 use super::probes::{self, Probe};
@@ -166,10 +165,9 @@ fn is_beside_expose(config: &Config, probe: &Probe) -> bool {
     let (Some(sender), Some(target)) = (config.container_at(probe.source), config.container_at(to)) else {
         return false;
     };
-    let is_from_gwbridge = docker_gateway(probe.source) == Some(GWBRIDGE);
     let is_to_default = network_of(to) == Some(DEFAULT) && !sender.shares_network(to);
     let is_routed = config.hosts[MEMBER].forwards && config.presence(MEMBER, to).is_exposed;
     let is_allowed =
         config.may_send(sender, probe.to) && config.admits(target, probe.source, probe.to.port());
-    is_from_gwbridge && is_to_default && is_routed && is_allowed
+    sender.uses_gateway() && is_to_default && is_routed && is_allowed
 }

@@ -171,6 +171,7 @@ impl Config {
             _ if is_on_link => self
                 .host_at(*to.ip())
                 .map_or_else(|| self.direct(sender, source, to), enter),
+            _ if sender.uses_gateway() => self.at_host(sender.host, Client::Docker(source), to),
             _ => enter(sender.host).only_if(self.router(sender).is_some()),
         }
     }
@@ -263,6 +264,13 @@ impl Config {
         }
         let destination = self.presence(host, *to.ip());
         let is_inwards = subnet_of(*to.ip()).is_some();
+        let own_container = self.container_at(*to.ip()).filter(|target| target.host == host);
+        let behind_gateway = own_container.filter(|_| self.may_be_gateway_for(host, *to.ip()));
+        if let (Client::Process, Some(target)) = (client, behind_gateway) {
+            return Answered(Node::Container(target.number))
+                .only_if(PORTS.contains(&to.port()))
+                .promised_if(target.uses_gateway() || destination.is_open());
+        }
         match client {
             Client::Process => self
                 .send_on(host, None, to)
@@ -295,8 +303,9 @@ impl Config {
     /// and no default route leads through another interface.
     fn faces_outside(&self, ip: Ipv4Addr) -> bool {
         let is_symmetric = |target: &Container| {
-            self.router(target)
-                .is_none_or(|router| target.eth0.is_none() && target.has_one_interface_for(ip, router))
+            self.router(target).is_none_or(|router| {
+                target.eth0.is_none() && !target.uses_gateway() && target.has_one_interface_for(ip, router)
+            })
         };
         !is_internal(ip) && self.container_at(ip).is_none_or(is_symmetric)
     }
@@ -378,9 +387,9 @@ impl Config {
             Node::Host(host) if !self.are_joined(host, sender.host) => return Blocked,
             Node::Container(number) => &self.containers[&number],
             Node::Host(host) => {
-                let place = self.presence(host, source);
+                let is_gateway = host == sender.host && self.may_be_gateway_for(host, source);
                 return Unspecified
-                    .only_if(place.is_open())
+                    .only_if(is_gateway || self.presence(host, source).is_open())
                     .only_if(!needs_rule || self.may_send(sender, probe.to));
             }
             Node::Lan(_) | Node::Bridged(_) => return Blocked,

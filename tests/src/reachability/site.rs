@@ -194,6 +194,9 @@ impl<'a> Site<'a> {
         if self.config.hosts[host].has_engine {
             self.commands.push(format!("{}# dockerd &", Node::Host(host)));
             self.create_gwbridge(host)?;
+
+            // If Docker had to turn this on for a named network, it would drop the IPv6 that the lab adds to `docker0`.
+            self.run(Node::Host(host), "sysctl -qw net.ipv6.conf.all.forwarding=1")?;
         } else {
             Engine::make_bridge(this)?;
         }
@@ -609,7 +612,7 @@ impl<'a> Site<'a> {
         Ok(())
     }
 
-    /// Returns Docker's address for a container of the plugin. On a named network, the container doesn't show it.
+    /// Returns Docker's address for a container of the plugin.
     fn gwbridge_address(&self, container: &Container) -> Result<Ipv4Addr> {
         let node = Node::Container(container.number);
         let printed = self
@@ -627,8 +630,16 @@ impl<'a> Site<'a> {
     fn read_plugin_interfaces(&mut self, container: &Container) -> Result<Vec<Ipv4Addr>> {
         let node = Node::Container(container.number);
         let mut addresses = Vec::new();
-        let in_plugin_group = ["-n", self.netns(node), "-j", "link", "show", "group", "0x7767"];
-        let links: Vec<Value> = serde_json::from_str(&netns::ip(&in_plugin_group)?)?;
+        let on_weave = [
+            "-n",
+            self.netns(node),
+            "-j",
+            "address",
+            "show",
+            "to",
+            "10.32.0.0/12",
+        ];
+        let links: Vec<Value> = serde_json::from_str(&netns::ip(&on_weave)?)?;
         for name in links.iter().rev().filter_map(|link| link["ifname"].as_str()) {
             addresses.extend(self.read_interface(node, name)?);
         }
@@ -687,7 +698,7 @@ impl<'a> Site<'a> {
                 None => self.routers.remove(&number),
             };
             let script = match router {
-                _ if router == before || container.eth0.is_some() => continue,
+                _ if router == before || container.eth0.is_some() || container.uses_gateway() => continue,
                 Some(ip) => format!(
                     "ip route replace default via {ip}; ip route replace default via {}",
                     twin(ip)

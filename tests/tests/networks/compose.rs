@@ -108,7 +108,14 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
         )?;
         expect(two, "! docker compose up -d", &["\"cache\" is new"])?;
 
-        expect(one, "docker compose -p staging up -d", &[])?;
+        // Another name of the project needs other networks, and so a file of its own.
+        expect(
+            one,
+            "! docker compose -p staging up -d",
+            &["its own 'weave compose setup'"],
+        )?;
+        write_file(one, "staging", "compose.yaml", FILE)?;
+        in_project(one, "staging", "weave-ctl compose setup db; docker compose up -d")?;
         wait_for("an internal network for each project name", LIMIT, || {
             let networks = two.host().report()?.networks;
             let exists = |name: &str| {

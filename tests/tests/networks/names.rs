@@ -54,9 +54,8 @@ fn names_follow_networks_and_health() {
             options[2],
             &one.host().address().to_string(),
         ])?;
-        let create = "docker network create -d weavemesh --ipam-driver weavemesh";
         for (engine, name) in [(&one, "back"), (&two, "back"), (&two, "other")] {
-            engine.sh(&format!("{create} --ipam-opt name={name} {name}"))?;
+            engine.weave(&["network", "create", name])?.ok()?;
         }
         let stranger = run(&two, "stranger", "other", "--network-alias api --stop-timeout 0")?;
         let near = run(&one, "near", "back", REPLICA)?;

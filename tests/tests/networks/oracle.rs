@@ -77,10 +77,7 @@ fn start_on_bridges(engine: &Engine<'_>, scenario: &Scenario) -> Result<()> {
 }
 
 fn start_on_weave(engine: &Engine<'_>, host: usize, scenario: &Scenario) -> Result<()> {
-    let external = &scenario.external;
-    engine.sh(&format!(
-        "docker network create -d weavemesh --ipam-driver weavemesh {external}"
-    ))?;
+    engine.weave(&["network", "create", &scenario.external])?.ok()?;
     for project in &scenario.projects {
         if let Some(command) = project.command_on(host) {
             copy(engine, project)?;

@@ -7,7 +7,7 @@ use weave_tests::engine::Engine;
 use weave_tests::lab::{Lab, Plan};
 use weave_tests::process::{LIMIT, wait_for};
 
-const CREATE: &str = "docker network create --driver=weavemesh --ipam-driver=weavemesh";
+const CREATE: &str = "docker network create --ipam-driver=weave";
 const OPTIONS: [&str; 2] = [
     "--ipalloc-default-subnet=10.32.0.0/13",
     "--ipalloc-init=consensus=2",
@@ -41,16 +41,7 @@ fn address(engine: &Engine, container: &str, network: &str) -> Result<String> {
 
 /// Checks that a container reaches its host on `docker_gwbridge` only with the address that Docker has given it.
 fn check_gwbridge(engine: &Engine) -> Result<()> {
-    // The label turns off the translation, which would correct the forged address.
-    engine.run_with(
-        "box",
-        &[
-            "--net=front",
-            "--name=forger",
-            "--label=weave.interface=ethwe",
-            "--cap-add=NET_ADMIN",
-        ],
-    )?;
+    engine.run_with("box", &["--net=weave", "--name=forger", "--cap-add=NET_ADMIN"])?;
     let host = engine.host();
     let gateway = host.sh("docker exec forger ip route | awk '/^default/ {print $3}'")?;
     let gateway: Ipv4Addr = gateway.trim().parse()?;
@@ -73,12 +64,10 @@ fn docker_networks_are_named_networks() {
         launch_two()?;
         let back = "--internal --subnet=172.29.7.0/24 --gateway=172.29.7.1 --aux-address=a=172.29.7.2 \
                     --opt=works.weave.static-addresses=172.29.7.3,172.29.7.77";
-        one.host().sh(&format!(
-            "{CREATE} {back} --ipam-opt name=back --ipam-opt internal=true back && {CREATE} front"
-        ))?;
+        one.sh(&format!("{CREATE} {back} back && weave-ctl network create front"))?;
         wait_printed(&two, &["network", "ls"], |listed| listed.contains("front"))?;
-        two.host().sh(&format!(
-            "{CREATE} {back} back && {CREATE} --ipam-opt name=front front && {CREATE} spare"
+        two.sh(&format!(
+            "{CREATE} {back} back && weave-ctl network create front && {CREATE} --subnet=10.41.0.0/24 spare"
         ))?;
 
         one.run("web", "front")?;
@@ -88,6 +77,7 @@ fn docker_networks_are_named_networks() {
         );
         two.run_with("box", &["--net=back", "--name=db", "--ip=172.29.7.77"])?;
         two.run("client", "front")?;
+        two.sh("docker run --rm --net=spare box true")?;
         one.wait_ping("web", "172.29.7.77")?;
         two.wait_ping("client", address(&one, "web", "front")?)?;
         check_gwbridge(&one)?;
@@ -105,10 +95,7 @@ fn docker_networks_are_named_networks() {
             Ok((!one.sh("ip route")?.contains("172.18.0.0 ")).then_some(()))
         })?;
         let routes = two.host().sh("docker exec db ip route")?;
-        ensure!(
-            routes.contains("224.0.0.0/4") && !routes.contains("default"),
-            "{routes}"
-        );
+        ensure!(!routes.contains("default"), "{routes}");
 
         for engine in [&two, &one] {
             refuses(
@@ -117,15 +104,16 @@ fn docker_networks_are_named_networks() {
                 "172.29.7.77",
             )?;
         }
+        refuses(&one, &format!("{CREATE} open"), "weave network create")?;
         refuses(
             &one,
-            &format!("{CREATE} --ipam-opt name=back open"),
-            "internal=true",
+            &format!("{CREATE} --subnet=172.29.7.0/24 other"),
+            "belongs to the network back",
         )?;
         refuses(
             &one,
-            &format!("{CREATE} --ipv6 --subnet=fd00:2::/64 six"),
-            "omit --ipv6",
+            &format!("{CREATE} --ipv6 --subnet=10.41.1.0/24 --subnet=fd00:2::/64 six"),
+            "run weave with --ipv6",
         )?;
         refuses(
             &one,
@@ -136,7 +124,7 @@ fn docker_networks_are_named_networks() {
         refuses(
             &one,
             "docker run --rm --net=plain box true",
-            "--ipam-driver weavemesh plain",
+            "weave network create plain",
         )?;
         for engine in [&one, &two] {
             engine
@@ -160,9 +148,7 @@ fn docker_networks_are_named_networks() {
         })?;
 
         // A container whose subnet is taken after a reset does not end up on the new network.
-        two.host().sh(&format!(
-            "{CREATE} --subnet=10.41.8.0/24 --ipam-opt name=lone lone"
-        ))?;
+        two.sh(&format!("{CREATE} --subnet=10.41.8.0/24 lone"))?;
         two.run("stray", "lone")?;
         wait_printed(&one, &["network", "ls"], |listed| listed.contains("lone"))?;
         two.weave(&["reset"])?.ok()?;

@@ -27,7 +27,7 @@ use weave_common::policy::{
 };
 
 use crate::maps::source;
-use crate::packet::{DROP, NEXT, eth, ifindex, priority};
+use crate::packet::{DROP, NEXT, eth, has_socket, ifindex, ingress_ifindex, priority};
 use crate::{aggregates, host_nat, spoof, spoof_ipv6};
 use maps::{POLICY, POLICY_HOST, POLICY_JOBS, POLICY_PORTS, Scratch};
 use parse::Kind;
@@ -148,17 +148,6 @@ fn role(settings: u64, ifindex: u32) -> Role {
         Some(port) if port.rule_sets == [PortRules::OPEN; 2] => Role::OpenSecondary,
         Some(_) => Role::Secondary,
         None => Role::Primary,
-    }
-}
-
-/// Returns whether a socket owns the packet. Routing takes that from the packets of others.
-#[inline(always)]
-fn has_socket(ctx: &TcContext) -> bool {
-    // SAFETY: reads a field of the context, and only compares it with null.
-    unsafe {
-        !(&raw const (*ctx.skb.skb).__bindgen_anon_2.sk)
-            .read_volatile()
-            .is_null()
     }
 }
 
@@ -329,8 +318,7 @@ fn has_borrowed_address(ctx: &TcContext, scratch: &Scratch) -> bool {
     {
         return false;
     }
-    // SAFETY: reads a field of the context.
-    let arrived_at = unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() };
+    let arrived_at = ingress_ifindex(ctx);
     !source(arrived_at)
         .is_some_and(|sender| has_address(arrived_at, sender, packet.flow.remote, packet.is_ipv6))
 }

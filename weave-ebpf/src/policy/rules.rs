@@ -61,9 +61,10 @@ fn identify_remote(scratch: &mut Scratch) {
     let is_false = if scratch.port.is_secondary == 0 {
         // Other hosts have some of this host's addresses too, such as that of Docker's bridge. The frame goes where its MAC
         // address says.
-        let misses_host = owner == AddressIdentity::HOST && scratch.to_mac != scratch.host.mac;
         if is_egress {
-            misses_host
+            owner == AddressIdentity::HOST
+                && scratch.to_mac != scratch.host.mac
+                && !crate::networks::is_gateway_word(scratch.to_mac)
         } else {
             owner >= AddressIdentity::SECONDARY
         }

@@ -6,7 +6,7 @@ use weave_names::entry::NameScope;
 use weave_names::resolve::{Outcome, Wanted};
 
 use super::Host;
-use super::engine::{Attachment, Container, Port, Run};
+use super::engine::{Attachment, Container, Generation, Port, Run};
 
 /// The query that each container sends all the time.
 const QUERY: Wanted<'static> = Wanted {
@@ -35,8 +35,14 @@ impl Host {
 
     fn check_interfaces(&self, container: &Container, run: &Run, port: &Port) -> Result<()> {
         ensure!(
-            port.is_labelled || !container.is_sandbox,
+            port.is_labelled || !port.is_on_weave() || !container.is_sandbox,
             "a sandbox runs without its rules"
+        );
+
+        // On a bridge, Docker's DNS server would send its queries from the host.
+        ensure!(
+            run.has_guard || !container.is_sandbox,
+            "a sandbox runs without its guard"
         );
 
         let is_other_open = !run.has_guard && !run.is_other_filtered;
@@ -45,7 +51,7 @@ impl Host {
             "a restricted or unknown container has an open interface"
         );
 
-        let is_port_closed = !port.is_labelled && self.has_rules();
+        let is_port_closed = port.is_on_weave() && !port.is_labelled && self.has_rules();
         ensure!(
             run.is_disturbed || !is_port_closed,
             "the rules of other containers have closed its port"
@@ -56,9 +62,13 @@ impl Host {
 
     /// Checks that the name `db` never leads to another project.
     fn check_names(&self, container: &Container, run: &Run) -> Result<()> {
+        // On a named network, Docker's server knows only containers that the client may reach by name.
+        let is_named = run.attachment == Attachment::Bridge;
+
         if !run.has_dns_redirect {
+            let may_be_late = is_named && self.generation == Generation::Docker20;
             ensure!(
-                run.is_disturbed,
+                run.is_disturbed || may_be_late,
                 "Docker's DNS server, which knows no projects, gets its queries"
             );
             return Ok(());
@@ -68,11 +78,13 @@ impl Host {
             Some((Outcome::Missing, _)) => {
                 let is_foreign = |other: &Container| {
                     other.project != container.project
-                        && other.live_run().is_some_and(|run| run.port.is_some())
+                        && other
+                            .live_run()
+                            .is_some_and(|run| run.attachment == Attachment::Plugin)
                 };
 
                 ensure!(
-                    !self.containers.iter().any(is_foreign),
+                    is_named || !self.containers.iter().any(is_foreign),
                     "its query goes to Docker's DNS server, which has the name in another project"
                 );
             }
@@ -129,7 +141,7 @@ impl Host {
             };
 
             match run.attachment {
-                Attachment::Plugin => {
+                Attachment::Plugin | Attachment::Bridge => {
                     let outcome = self.resolve(container, run).map(|(outcome, _)| outcome);
 
                     ensure!(

@@ -64,7 +64,7 @@ fn failed_update(kind: FailureKind) -> UpdateOutcome {
     UpdateOutcome::Failed(Failure { kind, reason })
 }
 
-fn directory_of(id: &ContainerId) -> Option<PathBuf> {
+pub(super) fn directory_of(id: &ContainerId) -> Option<PathBuf> {
     Some(PathBuf::from(format!("/docker/containers/{id}")))
 }
 
@@ -119,7 +119,7 @@ impl Host {
 
             run.is_disturbed |= run.phase != Phase::Running;
             match (run.call, run.phase) {
-                (Some(_), Phase::Join) => self.end_run(index),
+                (Some(_), Phase::Join | Phase::RequestAddress) => self.end_run(index),
                 // Docker ignores the failure of any other call.
                 (Some(_), _) => self.next_phase(index),
                 (None, _) => {}
@@ -138,7 +138,10 @@ impl Host {
 
         self.daemon().is_connected = true;
         let running = self.running_ids();
-        self.deliver(Event::EngineConnected { running });
+        self.deliver(Event::EngineConnected {
+            running,
+            makes_namespace_first: self.generation == Generation::Docker28,
+        });
     }
 
     pub(super) fn disconnect(&mut self) {
@@ -196,7 +199,9 @@ impl Host {
         let container = &self.containers[index];
 
         if let Some(daemon) = &mut self.daemon
-            && let Some(port) = container.port().filter(|port| !port.is_described)
+            && let Some(port) = container
+                .port()
+                .filter(|port| port.is_on_weave() && !port.is_described)
         {
             let clients = &mut daemon.zone.containers;
             clients.await_description(port.endpoint.as_str(), container.address.into());
@@ -284,7 +289,10 @@ impl Host {
                 include(&mut self.daemon().shown_failures, container, failure.is_some());
             }
             Action::Answer { call, answer } => self.on_answer(call, &answer),
-            Action::BeginStart(_) | Action::ConnectNow | Action::SetReady { .. } => {}
+            Action::BeginStart(_)
+            | Action::BeginAdoption(_)
+            | Action::ConnectNow
+            | Action::SetReady { .. } => {}
         }
     }
 
@@ -402,7 +410,10 @@ impl Host {
 
         // Releasing the lease cannot fail.
         let fails = *step != StartStep::ResumeEngine && self.rng.random_bool(self.faults.failed_step);
-        let needs_api = matches!(step, StartStep::ListStopped | StartStep::Label { saved: None });
+        let needs_api = matches!(
+            step,
+            StartStep::ListStopped | StartStep::Label { saved: None } | StartStep::Adopt { saved: None }
+        );
 
         if fails || (needs_api && self.is_api_silent()) {
             self.note_failure(index, step);
@@ -424,7 +435,6 @@ impl Host {
                 return Some(StartOutcome::Identified(JoiningContainer {
                     id: container.id.clone(),
                     directory: directory_of(&container.id),
-                    labels: BTreeMap::new(),
                     is_sandbox: container.is_sandbox,
                     has_rate: container.has_rate,
                     is_running: false,
@@ -457,7 +467,7 @@ impl Host {
                 run.is_other_filtered |= has_rules && run.has_other_interface;
             }
             StartStep::ServeDns => run.has_dns_redirect |= run.has_namespace,
-            _ => {}
+            _ => return self.bridge_step(index, step),
         }
 
         Some(StartOutcome::Done)
@@ -535,8 +545,10 @@ impl Host {
             None => return Some(UpdateOutcome::Stopped),
         };
 
+        let unadopted = run.port.iter().filter(|port| !port.is_on_weave());
         let network = ContainerNetwork {
             endpoints: run.port.iter().map(|port| port.endpoint.clone()).collect(),
+            unadopted: unadopted.map(|port| port.endpoint.clone()).collect(),
             has_docker_network: true,
             has_attachment: run.is_attached,
             has_abandoned_guard: run.has_guard && run.port.is_none(),
@@ -612,6 +624,7 @@ impl Host {
             }
             UpdateStep::DescribeEndpoint(endpoint) => {
                 let port = run.port.as_mut().unwrap();
+                assert!(port.is_on_weave(), "{endpoint} is described before its adoption");
                 port.is_labelled = true;
                 port.is_described = true;
                 port.has_name = true;
@@ -620,6 +633,7 @@ impl Host {
                 daemon.zone.containers.mark_described(endpoint.as_str());
                 self.publish_names();
             }
+            UpdateStep::Adopt(_) => self.adopt(index),
             UpdateStep::Kill { .. } => self.kill(index),
             _ => {}
         }

@@ -25,6 +25,8 @@ pub(super) enum Generation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Attachment {
     Plugin,
+    /// It is on a named network, whose veth Docker makes.
+    Bridge,
     Proxy,
     /// It is only on one of Docker's bridges.
     None,
@@ -36,6 +38,8 @@ pub(super) enum Phase {
     CreateNamespace,
     CreateEndpoint,
     Join,
+    RequestAddress,
+    CreateVeth,
     CreateOtherInterface,
     AskForInfo,
     /// Waits for as long as the daemon has a lease on the file.
@@ -77,6 +81,28 @@ impl Generation {
                 ReportStart,
                 Running,
             ],
+            // Docker 28 waits for the veth's carrier, but only for a while. So nothing may depend on that.
+            (Self::Docker28, Attachment::Bridge) => &[
+                CreateNamespace,
+                RequestAddress,
+                CreateVeth,
+                MoveInterfaces,
+                CreateOtherInterface,
+                StartProcess,
+                ReportStart,
+                Running,
+            ],
+            (Self::Docker20, Attachment::Bridge) => &[
+                RequestAddress,
+                CreateVeth,
+                CreateOtherInterface,
+                CreateNamespace,
+                OpenNamespaceFile,
+                MoveInterfaces,
+                StartProcess,
+                ReportStart,
+                Running,
+            ],
             _ => &[
                 CreateNamespace,
                 CreateOtherInterface,
@@ -98,6 +124,8 @@ pub(super) struct Container {
     pub(super) has_rate: bool,
     /// Whether the host's policy selects it.
     pub(super) is_selected: bool,
+    /// Whether it is on one of Docker's own networks too, while it is on a named network.
+    pub(super) has_other_network: bool,
     pub(super) attachment: Attachment,
     pub(super) run: Option<Run>,
     /// Whether the daemon has described it as a running sandbox on weave's network.
@@ -133,9 +161,20 @@ pub(super) struct Run {
     pub(super) is_disturbed: bool,
 }
 
-/// Host end of the plugin's interface.
+/// Place of an interface's host end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum PortPlace {
+    /// Docker has asked for its address, and has yet to create it.
+    Promised,
+    /// There it reaches nothing.
+    DockerBridge,
+    WeaveBridge,
+}
+
+/// Host end of an interface on a network of weave.
 pub(super) struct Port {
     pub(super) endpoint: EndpointId,
+    pub(super) place: PortPlace,
     pub(super) is_labelled: bool,
     pub(super) is_hidden: bool,
     pub(super) has_arrived: bool,
@@ -145,21 +184,40 @@ pub(super) struct Port {
     pub(super) has_name: bool,
 }
 
+impl Port {
+    pub(super) fn new(endpoint: EndpointId, place: PortPlace) -> Self {
+        Self {
+            endpoint,
+            place,
+            is_labelled: false,
+            is_hidden: false,
+            has_arrived: false,
+            is_described: false,
+            has_name: false,
+        }
+    }
+
+    pub(super) fn is_on_weave(&self) -> bool {
+        self.place == PortPlace::WeaveBridge
+    }
+}
+
 impl Container {
     pub(super) fn random(index: usize, rng: &mut StdRng) -> Self {
-        let attachment = if rng.random_bool(0.8) {
-            Attachment::Plugin
-        } else {
-            Attachment::Proxy
+        let attachment = match rng.random_range(0..5) {
+            0 => Attachment::Proxy,
+            1 | 2 => Attachment::Bridge,
+            _ => Attachment::Plugin,
         };
 
         Self {
             id: ContainerId::new(format!("c{index}-{:04x}", rng.random::<u16>())),
             address: Ipv4Addr::new(10, 32, 0, index as u8 + 1),
             project: ["shop", "wiki"][index % 2],
-            is_sandbox: attachment == Attachment::Plugin && rng.random_bool(0.3),
+            is_sandbox: attachment != Attachment::Proxy && rng.random_bool(0.3),
             has_rate: rng.random_bool(0.2),
             is_selected: rng.random_bool(0.5),
+            has_other_network: rng.random_bool(0.5),
             attachment,
             run: None,
             was_confined: false,
@@ -246,7 +304,8 @@ impl Host {
         let container = &mut self.containers[index];
 
         container.attachment = match container.attachment {
-            Attachment::Plugin => Attachment::None,
+            Attachment::Plugin | Attachment::Bridge => Attachment::None,
+            Attachment::None if container.has_rate => Attachment::Bridge,
             Attachment::None => Attachment::Plugin,
             Attachment::Proxy => Attachment::Proxy,
         };
@@ -350,6 +409,7 @@ impl Host {
     pub(super) fn progress(&mut self, index: usize) {
         let is_delayed = self.is_engine_delayed(index);
         let is_daemon_up = self.daemon.is_some();
+        let is_network_busy = self.is_network_busy();
         let id = self.containers[index].id.clone();
         let Some(phase) = self.containers[index].run.as_ref().map(|run| run.phase) else {
             return;
@@ -362,7 +422,14 @@ impl Host {
 
         match phase {
             Phase::CreateNamespace => run.has_namespace = true,
-            Phase::CreateEndpoint | Phase::Join if !is_daemon_up => return self.end_run(index),
+            Phase::CreateEndpoint | Phase::Join | Phase::RequestAddress if !is_daemon_up => {
+                return self.end_run(index);
+            }
+            Phase::RequestAddress if is_network_busy => {
+                return self.schedule(POLL, Happening::Progress(index));
+            }
+            Phase::RequestAddress => return self.call_request_address(index),
+            Phase::CreateVeth => run.port.as_mut().unwrap().place = PortPlace::DockerBridge,
             Phase::CreateEndpoint => self.create_endpoint(index),
             Phase::Join => return self.call_join(index),
             Phase::CreateOtherInterface => run.has_other_interface = true,
@@ -397,14 +464,8 @@ impl Host {
     fn create_endpoint(&mut self, index: usize) {
         let run = self.containers[index].run.as_mut().unwrap();
 
-        run.port = Some(Port {
-            endpoint: EndpointId::new(format!("e{}", run.pid)),
-            is_labelled: false,
-            is_hidden: false,
-            has_arrived: false,
-            is_described: false,
-            has_name: false,
-        });
+        let endpoint = EndpointId::new(format!("e{}", run.pid));
+        run.port = Some(Port::new(endpoint, PortPlace::WeaveBridge));
 
         self.await_description(index);
     }

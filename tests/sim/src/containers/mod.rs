@@ -1,7 +1,7 @@
 //! Simulation of one host's containers around the real [`ContainerTracker`] and the real DNS [`Zone`].
 //!
 //! `engine` plays Docker, with the start sequence of either generation. `daemon` executes the tracker's actions against a
-//! model of the kernel. `checks` has what must hold after every happening, after the faults have ended, and after the
+//! model of the kernel, with `bridge` for named networks. `checks` has what must hold after every happening, after the faults have ended, and after the
 //! removal of all containers.
 //!
 //! A run has a phase of random commands and faults: lost and late events, a silent API, failed and slow steps, restarts of
@@ -10,6 +10,7 @@
 //! [`ContainerTracker`]: weave_containers::ContainerTracker
 //! [`Zone`]: weave_names::zone::Zone
 
+mod bridge;
 mod checks;
 mod daemon;
 mod engine;

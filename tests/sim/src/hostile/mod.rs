@@ -142,11 +142,7 @@ impl Run {
             run.world
                 .send_request(*host, ClientRequest::NameAddress(id.clone(), *address));
         }
-        let spec = NetworkSpec {
-            name: NETWORK.parse().unwrap(),
-            subnet: None,
-            internal: None,
-        };
+        let spec = NetworkSpec::from(NETWORK.parse::<weave_types::network::NetworkName>().unwrap());
         let creator = hostile % (HOSTS - 1) + 1;
         run.world.send_request(
             creator,

@@ -133,8 +133,7 @@ fn containers_and_networks_start_while_the_daemon_has_a_twentieth_of_a_core() {
         check_closed(&sandbox.netns, &[&other])?;
         let ordinary = site.run("ordinary", "--net=weave")?;
         reach(&ordinary.netns, &other)?;
-        site.engine
-            .sh("docker network create --driver weavemesh --ipam-driver weavemesh own")?;
+        site.engine.sh("weave-ctl network create own")?;
         site.wait_connects("box", "example.org:443")?;
         check_closed(&sandbox.netns, &[&other])
     });

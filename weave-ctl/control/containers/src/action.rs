@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::{CallId, ContainerId, EndpointId, Failure, JoinRequest, SavedContainer, StartStep, UpdateStep};
+use crate::{
+    AddressRequest, CallId, ContainerId, EndpointId, Failure, JoinRequest, SavedContainer, StartStep,
+    UpdateStep,
+};
 
 /// Something that the tracker's owner has to do.
 ///
@@ -13,6 +16,8 @@ use crate::{CallId, ContainerId, EndpointId, Failure, JoinRequest, SavedContaine
 pub enum Action {
     /// Announces the steps for this call `Join`.
     BeginStart(JoinRequest),
+    /// Announces the steps for this call `RequestAddress`.
+    BeginAdoption(AddressRequest),
     /// Runs one step of an endpoint's start.
     Start { endpoint: EndpointId, step: StartStep },
     /// Releases what a start has held. A step that is still running is cancelled, and has no event.
@@ -70,8 +75,6 @@ pub enum Answer {
 /// Permission for Docker to connect a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Admission {
-    /// Labels of the container; none if it could not be identified.
-    pub labels: BTreeMap<String, String>,
     /// Whether this endpoint brings the multicast route. Docker fails if two endpoints of a container do.
     pub has_multicast_route: bool,
 }
@@ -87,6 +90,20 @@ pub enum Refusal {
     Unlimited(String),
     #[error("Docker has not told weave whether this container has the label weave.egress; try again")]
     UnknownLabels,
+    #[error("weave cannot connect Docker's bridge to its network: {0}")]
+    NoGateway(String),
+    /// Name of the container.
+    #[error(
+        "before Docker 28, weave cannot apply the rules of the container {0} on a named network before it starts: \
+         upgrade Docker, or put the container on the network weave instead"
+    )]
+    EngineTooOld(String),
+    /// Name of a Compose service.
+    #[error(
+        "the service {0:?} is new, and would start on every host. Run 'weave compose setup' to keep your choice of services, or \
+         'weave compose setup SERVICE...' with all services that belong here"
+    )]
+    Unplaced(String),
     #[error("Docker has removed the container's interface while weave was preparing it; try again")]
     Abandoned,
 }

@@ -456,7 +456,6 @@ impl ContainerState {
                 update.plan.extend(REMOVAL);
             }
             UpdateOutcome::Failed(failure) => update.on_step_failed(failure),
-            UpdateOutcome::DoneForNow => self.recheck_by(context.now + RECHECK_INTERVAL),
             UpdateOutcome::Done => self.on_step_done(&update.current, context),
         }
     }

@@ -2,13 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use crate::{CallId, ContainerId, EndpointId, StartOutcome, UpdateOutcome};
+use crate::{AddressRequest, CallId, ContainerId, EndpointId, StartOutcome, UpdateOutcome};
 
 /// Something that the tracker has to know.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// The engine sends events from now on, and runs these containers.
-    EngineConnected { running: BTreeSet<ContainerId> },
+    EngineConnected {
+        running: BTreeSet<ContainerId>,
+        /// Whether it makes a container's namespace before its interfaces, as Docker 28 does.
+        makes_namespace_first: bool,
+    },
     /// The stream of events has ended.
     EngineDisconnected,
     /// The engine refused the daemon's first request, so there are no containers to wait for.
@@ -25,6 +29,8 @@ pub enum Event {
 
     /// Docker's call `Join`, which is answered by [`Answer::Join`](crate::Answer::Join).
     Join { call: CallId, request: JoinRequest },
+    /// Docker's call `RequestAddress` for an endpoint on a named network. It is answered like `Join`.
+    RequestAddress { call: CallId, request: AddressRequest },
     /// Docker's call `EndpointOperInfo`. It cannot be refused, but since Docker 28 the first process waits for it.
     EndpointInfo { call: CallId, endpoint: EndpointId },
     /// Docker has taken an endpoint out of its container, or has deleted it.

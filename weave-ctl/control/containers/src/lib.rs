@@ -22,6 +22,7 @@
 #![forbid(unsafe_code)]
 
 mod action;
+mod adoption;
 mod container;
 mod engine;
 mod event;
@@ -32,6 +33,7 @@ mod tracker;
 mod update;
 
 pub use action::{Action, Admission, Answer, Refusal, RuleProblem};
+pub use adoption::{AddressRequest, StartingContainer};
 pub use event::{ContainerChange, ContainerList, Event, JoinRequest};
 pub use id::{CallId, ContainerId, EndpointId};
 pub use saved::{ImageConfig, SavedContainer, StopSettings};

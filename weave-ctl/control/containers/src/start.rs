@@ -2,16 +2,18 @@
 //! (control.md 6.9).
 //!
 //! `Join` is the last call that can refuse a container, but Docker adds its own interfaces only afterwards. How weave gets
-//! ahead of those depends on the engine's [`StartOrder`].
+//! ahead of those depends on the engine's [`StartOrder`]. Named networks have no such call, and their own plans (`adoption`).
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use weave_types::Now;
 
+use crate::engine::EngineState;
 use crate::{
-    Action, Admission, Answer, CallId, ContainerId, EndpointId, JoinRequest, Refusal, SavedContainer,
+    Action, AddressRequest, Admission, Answer, CallId, ContainerId, EndpointId, JoinRequest, Refusal,
+    SavedContainer, StartingContainer, adoption,
 };
 
 /// Time after which Docker is taken to have abandoned a start.
@@ -54,8 +56,35 @@ pub enum StartStep {
     WaitForInterfaces,
     /// Filters the interfaces that the container has besides weave's, and opens them in its guard.
     AdmitOtherInterfaces,
-    /// Completes the container's addresses, routes and hosts file.
+    /// Filters the container's interface on `docker_gwbridge`, and completes its hosts file.
     Configure,
+
+    /// Waits until no other endpoint of the named network looks for its veth, and makes Docker's bridge a closed gateway.
+    OpenGateway,
+    /// Finds the network's containers that have a namespace, but don't run yet. Succeeds with [`StartOutcome::Starting`].
+    FindStarting {
+        data_roots: BTreeSet<PathBuf>,
+    },
+    /// Finds those that Docker is starting without a namespace. Succeeds with [`StartOutcome::Hidden`].
+    ///
+    /// Without the API, each stopped container with a restart policy counts.
+    FindHidden {
+        is_api_serving: bool,
+    },
+    /// Gives a guard to each restricted container that [`Self::FindStarting`] has found.
+    GuardStarting,
+    /// Redirects the DNS queries of all those containers.
+    ServeStarting,
+    /// Waits for the next veth on Docker's bridge, and sets it down. Docker 28 waits a few seconds for its carrier.
+    ClaimVeth,
+    /// Finds the container that gets the veth. Succeeds with [`StartOutcome::Identified`].
+    FindOwner,
+    /// Moves the veth to the weave bridge, gives it its container's labels and limit, and sets it up once they are enforced.
+    Adopt {
+        saved: Option<SavedContainer>,
+    },
+    /// Tells the neighbours that the address has a new owner.
+    Announce,
 }
 
 /// Result of a [`StartStep`].
@@ -68,6 +97,8 @@ pub enum StartOutcome {
     /// Whether any stopped container is a sandbox.
     StoppedSandboxes(bool),
     Labelled(Restriction),
+    Starting(Vec<StartingContainer>),
+    Hidden(Vec<StartingContainer>),
 }
 
 /// Container that joins a network, as the engine's files describe it.
@@ -76,7 +107,6 @@ pub struct JoiningContainer {
     pub id: ContainerId,
     /// The engine's directory for this container.
     pub directory: Option<PathBuf>,
-    pub labels: BTreeMap<String, String>,
     /// Whether it has the label `weave.egress`.
     pub is_sandbox: bool,
     /// Whether it has the label `weave.rate`.
@@ -105,11 +135,13 @@ enum StartOrder {
     /// Older engines create all interfaces on the host, then the namespace, and move the interfaces there without another
     /// call. They are stopped when they open the file on which they mount the namespace.
     InterfacesFirst,
+    /// Docker makes the interface itself, in either order, and calls only its IPAM driver.
+    Bridge,
 }
 
 /// Entry in the plan of a start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Stage {
+pub(crate) enum Stage {
     /// A step without which a restricted container would be open. The start fails with it.
     Required(StartStep),
     /// A step that the container can do without. The next update repeats it, and reports a failure.
@@ -184,6 +216,30 @@ impl Start {
         start
     }
 
+    /// Begins with the call `RequestAddress` on a named network.
+    pub(crate) fn request_address(
+        now: Now,
+        call: CallId,
+        request: AddressRequest,
+        engine: &EngineState,
+        actions: &mut Vec<Action>,
+    ) -> Self {
+        let mut start = Self::new(now, request.endpoint.clone());
+        start.join_call = Some(call);
+        start.order = StartOrder::Bridge;
+        start.host_has_rules = request.host_has_rules;
+
+        let data_roots = engine.data_roots.clone();
+        start.plan.extend([
+            Stage::Required(StartStep::OpenGateway),
+            Stage::Optional(StartStep::FindStarting { data_roots }),
+        ]);
+
+        actions.push(Action::BeginAdoption(request));
+        start.advance(actions);
+        start
+    }
+
     /// Begins with the call `EndpointOperInfo` for an endpoint that has started before.
     ///
     /// Docker repeats that call whenever the container joins another network, which may be one of its own.
@@ -204,10 +260,16 @@ impl Start {
 
     /// Returns whether the container would fail to start, or lose packets, if the daemon ended now.
     pub(crate) fn needs_daemon(&self) -> bool {
-        let resume = Stage::Optional(StartStep::ResumeEngine);
-        let is_delaying = self.current.as_ref() == Some(&resume) || self.plan.contains(&resume);
+        let mut remaining = self.current.iter().chain(&self.plan);
+        let is_awaited = |stage: &Stage| {
+            matches!(
+                stage,
+                Stage::Optional(StartStep::ResumeEngine)
+                    | Stage::Required(StartStep::FindOwner | StartStep::Adopt { .. })
+            )
+        };
 
-        self.join_call.is_some() || is_delaying
+        self.join_call.is_some() || remaining.any(is_awaited)
     }
 
     /// Returns the container, once it has been identified.
@@ -217,7 +279,7 @@ impl Start {
 
     /// Returns whether the engine's files have failed to name the container.
     pub(crate) fn is_unidentified(&self) -> bool {
-        self.container.is_none() && !self.identify_error.is_empty()
+        self.container.is_none() && (self.order == StartOrder::Bridge || !self.identify_error.is_empty())
     }
 
     pub(crate) fn deadline(&self) -> Now {
@@ -250,13 +312,14 @@ impl Start {
         &mut self,
         outcome: StartOutcome,
         saved: Option<&SavedContainer>,
+        engine: &EngineState,
         actions: &mut Vec<Action>,
     ) {
         let Some(stage) = self.current.take() else {
             return;
         };
 
-        if let Err(refusal) = self.evaluate(stage, outcome, saved) {
+        if let Err(refusal) = self.evaluate(stage, outcome, saved, engine) {
             self.abort(refusal, actions);
             return;
         }
@@ -287,13 +350,23 @@ impl Start {
         stage: Stage,
         outcome: StartOutcome,
         saved: Option<&SavedContainer>,
+        engine: &EngineState,
     ) -> Result<(), Refusal> {
         match (stage, outcome) {
             (_, StartOutcome::Identified(container)) => self.on_identified(container, saved),
             (_, StartOutcome::StoppedSandboxes(true)) => {
                 return Err(Refusal::Unconfined(self.identify_error.clone()));
             }
+            // The container's first update adopts the veth, by what the API says.
+            (_, StartOutcome::StoppedSandboxes(false)) if self.order == StartOrder::Bridge => {
+                self.plan.push_back(Stage::AnswerJoin);
+            }
             (_, StartOutcome::StoppedSandboxes(false)) => self.plan_without_labels(),
+            (_, StartOutcome::Starting(containers)) => self.on_found_starting(&containers, engine)?,
+            (_, StartOutcome::Hidden(containers)) => adoption::check_hidden(&containers)?,
+            (Stage::Required(StartStep::OpenGateway), StartOutcome::Failed(error)) => {
+                return Err(Refusal::NoGateway(error));
+            }
             (_, StartOutcome::Labelled(restriction)) => self.plan_for(restriction),
             (Stage::Required(_), StartOutcome::Failed(error)) => return Err(self.refusal_for(error)),
             (Stage::Optional(step), StartOutcome::Failed(error)) => self.on_failure(&step, error)?,
@@ -303,7 +376,33 @@ impl Start {
         Ok(())
     }
 
+    fn on_found_starting(
+        &mut self,
+        containers: &[StartingContainer],
+        engine: &EngineState,
+    ) -> Result<(), Refusal> {
+        adoption::check_visible(containers)?;
+
+        // A namespace shows nothing on an older engine: it may be that of an earlier request.
+        let is_asker_visible = !containers.is_empty() && engine.makes_namespace_first != Some(false);
+        if !is_asker_visible {
+            let is_api_serving = engine.is_connected;
+            self.plan
+                .push_back(Stage::Required(StartStep::FindHidden { is_api_serving }));
+        }
+
+        self.plan.extend(adoption::plan_for_answer());
+        Ok(())
+    }
+
     fn on_identified(&mut self, container: JoiningContainer, saved: Option<&SavedContainer>) {
+        if self.order == StartOrder::Bridge {
+            self.plan
+                .extend(adoption::plan_for_owner(container.has_namespace, saved.cloned()));
+            self.container = Some(container);
+            return;
+        }
+
         if container.has_namespace {
             self.order = StartOrder::NamespaceFirst;
         }
@@ -317,7 +416,9 @@ impl Start {
 
     fn on_failure(&mut self, step: &StartStep, error: String) -> Result<(), Refusal> {
         match step {
-            StartStep::Identify { .. } => {
+            // Without its namespace, nothing could close the other interfaces of a restricted container.
+            StartStep::FindStarting { .. } if self.host_has_rules => return Err(Refusal::Unprotected(error)),
+            StartStep::Identify { .. } | StartStep::FindStarting { .. } => {
                 self.identify_error = error;
                 self.plan.push_back(Stage::Optional(StartStep::ListStopped));
             }
@@ -377,7 +478,7 @@ impl Start {
         let is_restricted = self.is_sandbox() || restriction != Restriction::Open;
 
         let stages = match (self.order, &self.container) {
-            (StartOrder::NamespaceFirst, container) => {
+            (StartOrder::NamespaceFirst | StartOrder::Bridge, container) => {
                 // The interfaces of a running container are in use, and must not lose allowed packets.
                 let is_running = container.as_ref().is_some_and(|container| container.is_running);
                 plan_with_namespace(self.is_sandbox() || (is_restricted && !is_running))
@@ -425,9 +526,7 @@ impl Start {
             return;
         };
 
-        let labels = self.container.as_ref().map(|container| container.labels.clone());
         let admission = Admission {
-            labels: labels.unwrap_or_default(),
             has_multicast_route: self.has_multicast_route,
         };
 

@@ -10,8 +10,8 @@ use crate::container::{ContainerState, Context};
 use crate::engine::EngineState;
 use crate::start::Start;
 use crate::{
-    Action, Answer, CallId, ContainerChange, ContainerId, ContainerList, EndpointId, Event, JoinRequest,
-    Refusal, SavedContainer, StartOutcome,
+    Action, AddressRequest, Answer, CallId, ContainerChange, ContainerId, ContainerList, EndpointId, Event,
+    JoinRequest, Refusal, SavedContainer, StartOutcome,
 };
 
 /// Time for which DNS queries wait after the daemon's start until the running containers are described.
@@ -97,7 +97,13 @@ impl ContainerTracker {
     /// Handles one event. The actions that result are queued for [`Self::take_actions`].
     pub fn handle(&mut self, now: Now, event: Event) {
         match event {
-            Event::EngineConnected { running } => self.on_connected(now, &running),
+            Event::EngineConnected {
+                running,
+                makes_namespace_first,
+            } => {
+                self.engine.makes_namespace_first = Some(makes_namespace_first);
+                self.on_connected(now, &running);
+            }
             Event::EngineDisconnected => self.engine.on_disconnected(),
             Event::EngineAbsent => self.release_queries(),
             Event::Listed(list) => self.on_listed(now, list),
@@ -109,6 +115,7 @@ impl ContainerTracker {
             }
 
             Event::Join { call, request } => self.on_join(now, call, request),
+            Event::RequestAddress { call, request } => self.on_address_request(now, call, request),
             Event::EndpointInfo { call, endpoint } => self.on_info_call(now, call, endpoint),
             Event::EndpointLeft(endpoint) => self.on_endpoint_left(now, &endpoint),
 
@@ -299,6 +306,14 @@ impl ContainerTracker {
         self.starts.insert(request.endpoint, start);
     }
 
+    fn on_address_request(&mut self, now: Now, call: CallId, request: AddressRequest) {
+        self.on_endpoint_left(now, &request.endpoint);
+
+        let endpoint = request.endpoint.clone();
+        let start = Start::request_address(now, call, request, &self.engine, &mut self.actions);
+        self.starts.insert(endpoint, start);
+    }
+
     fn on_info_call(&mut self, now: Now, call: CallId, endpoint: EndpointId) {
         match self.starts.get_mut(&endpoint) {
             Some(start) => start.on_info_call(call, &mut self.actions),
@@ -322,6 +337,13 @@ impl ContainerTracker {
     }
 
     fn on_start_outcome(&mut self, now: Now, endpoint: &EndpointId, outcome: StartOutcome) {
+        // Each of these gets a DNS server, which its next update removes if it never runs.
+        if let StartOutcome::Starting(containers) = &outcome {
+            for starting in containers {
+                self.change(now, &starting.id, |container, _| container.expect_event(now));
+            }
+        }
+
         let identified = match &outcome {
             StartOutcome::Identified(container) => {
                 self.engine.note_directory(container.directory.as_deref());
@@ -335,7 +357,8 @@ impl ContainerTracker {
         };
 
         let known = identified.as_ref().and_then(|id| self.containers.get(id));
-        start.on_outcome(outcome, known.and_then(ContainerState::saved), &mut self.actions);
+        let saved = known.and_then(ContainerState::saved);
+        start.on_outcome(outcome, saved, &self.engine, &mut self.actions);
 
         if !start.is_over() {
             return;

@@ -30,7 +30,9 @@ pub enum UpdateStep {
     Attach,
     /// Redirects the DNS queries of a sandbox with such an interface, because it must not reach Docker's server.
     ServeSandboxDns,
-    /// Completes the container's addresses, routes and hosts file.
+    /// Moves a veth that is still on Docker's bridge for a named network to the weave bridge.
+    Adopt(EndpointId),
+    /// Completes the container's hosts file.
     Configure,
     /// Redirects the container's DNS queries for as long as an endpoint exists, and lets WeaveDNS answer them.
     ServeDns(EndpointId),
@@ -64,8 +66,6 @@ pub enum ContainerStatus {
 #[derive(Clone, Debug)]
 pub enum UpdateOutcome {
     Done,
-    /// The step has succeeded, but the container can undo it without an event.
-    DoneForNow,
     Failed(Failure),
     Running(Box<RunningContainer>),
     Stopped,
@@ -115,8 +115,10 @@ pub struct RunningContainer {
 /// Network of a running container.
 #[derive(Clone, Debug, Default)]
 pub struct ContainerNetwork {
-    /// Its endpoints that have an interface of weave.
+    /// Its endpoints that have an interface of weave, or are in `unadopted`.
     pub endpoints: Vec<EndpointId>,
+    /// Its endpoints on named networks whose veths are still on Docker's bridge, as after a crash of the daemon.
+    pub unadopted: Vec<EndpointId>,
     /// Whether Docker lists an endpoint on a network of weave whose interface is gone.
     pub has_lost_endpoint: bool,
     /// Whether it is connected to any Docker network but `none`.
@@ -242,7 +244,13 @@ impl<'a> Assessment<'a> {
         let Some(first) = self.network.endpoints.first() else {
             return Vec::new();
         };
-        let mut plan = Vec::new();
+        let mut plan: Vec<UpdateStep> = self
+            .network
+            .unadopted
+            .iter()
+            .cloned()
+            .map(UpdateStep::Adopt)
+            .collect();
 
         // The steps that need the API are left out while it is silent. Each container is updated again when it answers.
         if engine.is_connected {

@@ -107,6 +107,12 @@ impl Tags {
         Self::words(marked).find_map(|word| word.strip_prefix("net="))
     }
 
+    fn gateway(marked: &str) -> Option<Address> {
+        let text = Self::words(marked).find_map(|word| word.strip_prefix("gw="))?;
+
+        text.parse::<Ipv4Addr>().ok().map(Into::into)
+    }
+
     /// Reads the tags in the container ID of a message. Returns `None` if the network is invalid.
     #[must_use]
     pub fn of(marked: &str) -> Option<Self> {
@@ -118,6 +124,7 @@ impl Tags {
                 name: name.parse().ok()?,
                 subnet: subnet.parse().ok()?,
                 internal: has("internal"),
+                gateway: Self::gateway(marked),
             }));
         }
         Some(Self {
@@ -139,6 +146,9 @@ impl fmt::Display for Tags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(network) = &self.network {
             write!(f, "#net={},{}", network.name, network.subnet)?;
+            if let Some(gateway) = network.gateway {
+                write!(f, "#gw={}", Ipv4Addr::from(gateway))?;
+            }
             if network.internal {
                 f.write_str("#internal")?;
             }

@@ -1,7 +1,9 @@
 //! Refusals, and the checks of a request against an existing network.
 
 use weave_types::address::Cidr;
-use weave_types::network::{Entry, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State};
+use weave_types::network::{
+    Entry, GatewayChoice, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State,
+};
 use weave_types::routes::Route;
 
 /// Advice for a cluster without host keys.
@@ -41,6 +43,14 @@ pub enum NetworkError {
     OtherSubnet(Network),
     #[error("the network {} already exists, and is {}; use it as it is, or another name; {}", .0.name, if .0.internal { "internal" } else { "not internal" }, change_advice(.0))]
     OtherKind(Network),
+    #[error("the network {} already exists, with {}; use it as it is, or another name; {}", .0.name, describe_gateway(.0), change_advice(.0))]
+    OtherGateway(Network),
+    #[error(
+        "the gateway must be an address in {0}, other than the first and the last; choose another one, or omit it"
+    )]
+    InvalidGateway(Cidr),
+    #[error("the network {} has this address as {}; choose another address", .0.name, describe_gateway(.0))]
+    IsGateway(Network),
     #[error("the network {} on this host is blocked, because an older network overlaps its subnet {}; 'weave doctor' lists what to recreate", .0.name, .0.subnet)]
     Blocked(Network),
     #[error(
@@ -76,6 +86,13 @@ pub enum NetworkError {
     NotRemoved { name: NetworkName, hosts: Vec<String> },
 }
 
+fn describe_gateway(network: &Network) -> String {
+    match network.gateway_address() {
+        Some(gateway) => format!("the gateway {}", gateway.ip()),
+        None => "no gateway, in the style of Weave Net".to_owned(),
+    }
+}
+
 fn change_advice(network: &Network) -> String {
     let name = &network.name;
     format!(
@@ -91,6 +108,9 @@ pub(crate) fn check_spec(spec: &NetworkSpec, network: &Network) -> Result<(), Ne
     }
     if spec.internal.is_some_and(|internal| internal != network.internal) {
         return Err(NetworkError::OtherKind(network.clone()));
+    }
+    if matches!(spec.gateway, GatewayChoice::At(gateway) if Some(gateway) != network.gateway) {
+        return Err(NetworkError::OtherGateway(network.clone()));
     }
     Ok(())
 }
@@ -117,11 +137,17 @@ pub fn check_allocation(networks: &Networks, range: Cidr, subnet: Cidr) -> Resul
 /// Same as [`check_allocation`], for a given address.
 ///
 /// # Errors
-/// If the address is on a blocked network, or its prefix is shorter than that of its network.
+/// If the address is a gateway or on a blocked network, or its prefix is shorter than that of its network.
 pub fn check_claim(networks: &Networks, cidr: Cidr) -> Result<(), NetworkError> {
-    networks
-        .at(cidr.ip())
-        .map_or(Ok(()), |entry| check_member(entry, cidr))
+    let Some(entry) = networks.at(cidr.ip()) else {
+        return Ok(());
+    };
+
+    if entry.network.gateway == Some(cidr.addr) {
+        return Err(NetworkError::IsGateway(entry.network.clone()));
+    }
+
+    check_member(entry, cidr)
 }
 
 fn check_member(entry: &Entry, subnet: Cidr) -> Result<(), NetworkError> {
@@ -146,6 +172,7 @@ mod tests {
             name: "shop".parse().unwrap(),
             subnet: "10.40.0.0/22".parse().unwrap(),
             internal: false,
+            gateway: None,
         };
         for error in [
             NetworkError::OtherKind(network.clone()),

@@ -42,6 +42,8 @@ pub enum Request {
     Hold(NetworkSpec, Holder, Vec<Route>),
     /// Takes a holder from all networks of this host.
     Release(Holder),
+    /// Takes [`Holder::User`] from this host's networks with this name.
+    Withdraw(NetworkName),
     /// Ends a network on all hosts, unless it is in use.
     Remove(NetworkName),
 }
@@ -206,6 +208,10 @@ impl Pending {
                 holds.release(&holder, |_| true);
                 Ok(Step::Done(None))
             }
+            Request::Withdraw(name) => {
+                holds.remove(&name);
+                Ok(Step::Done(None))
+            }
             Request::Remove(name) => {
                 // No other host's use may keep this one from withdrawing its acceptance of an external subnet.
                 holds.release(&Holder::User, |network| {
@@ -298,7 +304,11 @@ impl Pending {
             name: spec.name.clone(),
             subnet,
             internal: spec.internal.unwrap_or_default(),
+            gateway: spec.gateway.for_new(subnet),
         };
+        if network.gateway.is_some() && network.gateway_address().is_none() {
+            return Err(NetworkError::InvalidGateway(subnet));
+        }
         view.check_limits(view.own, &network, std::iter::empty())?;
         let earlier = self
             .search

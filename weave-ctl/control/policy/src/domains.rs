@@ -215,8 +215,14 @@ impl World {
     #[must_use]
     pub fn limits_lookups(&self, ifindex: u32) -> bool {
         let workload = self.ports.get(&ifindex).and_then(|port| port.workload.as_deref());
-        let rules = workload.and_then(|workload| self.name_rules(workload));
-        rules.is_some_and(|rules| rules.limits_lookups())
+        workload.is_some_and(|workload| self.limits_lookups_of(workload))
+    }
+
+    /// As [`Self::limits_lookups`], for a container that has no port yet.
+    #[must_use]
+    pub fn limits_lookups_of(&self, workload: &Workload) -> bool {
+        self.name_rules(workload)
+            .is_some_and(|rules| rules.limits_lookups())
     }
 
     /// Returns whether a name may open something else than in `earlier`.

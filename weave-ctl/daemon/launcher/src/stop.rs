@@ -229,6 +229,7 @@ async fn warn_of_proxy(env: &Env) {
 /// Returns Docker's address and the driver of the last daemon, or the defaults.
 pub(super) fn plugin_record(env: &Env) -> PluginRecord {
     PluginRecord::read(&env.paths.run_dir).unwrap_or_else(|| PluginRecord {
+        bridge_ipam: String::new(),
         docker: env.docker_host.as_deref().unwrap_or(DEFAULT_HOST).to_owned(),
         driver: MESH_DRIVER.to_owned(),
         sockets: Vec::new(),

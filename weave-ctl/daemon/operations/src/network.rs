@@ -23,7 +23,7 @@ enum InDocker {
 async fn look_up(name: &NetworkName, env: &Env) -> Result<InDocker, Failure> {
     let has_plugin = env.client().report().await?.plugin.is_some();
     let plugin = match PluginRecord::read(&env.paths.run_dir) {
-        Some(plugin) if has_plugin && !plugin.docker.is_empty() && !plugin.driver.is_empty() => plugin,
+        Some(plugin) if has_plugin && !plugin.docker.is_empty() && !plugin.bridge_ipam.is_empty() => plugin,
         _ => return Ok(InDocker::Unavailable),
     };
     // A host without Docker has nothing to warn of.
@@ -61,7 +61,8 @@ pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, F
             "Docker already has a network {name}, which {why}. Choose another name, or run 'docker network rm {name}' first."
         );
     }
-    let network = env.client().send(request).await?;
+    let created = env.client().send(request).await?;
+    let network = &created.network;
     if network.state != NetworkState::Active {
         bail!(
             "This host's network {name} is {}. 'weave doctor' says what to do.",
@@ -69,14 +70,20 @@ pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, F
         );
     }
     if let InDocker::Ours(_, existing) = &in_docker
-        && let Some(subnet) = existing.other_subnet(&network)
+        && let Some(subnet) = existing.other_subnet(network)
     {
         bail!(
             "Docker's network {name} has the subnet {subnet}, which is not that of the cluster's. Remove its containers, run 'docker network rm {name}', and repeat this command."
         );
     }
+    if matches!(in_docker, InDocker::Missing(_)) && network.gateway.is_none() {
+        bail!(
+            "The network {name} is in the style of Weave Net. Create it in Docker as on its other hosts, with 'docker network create \
+             --driver weavemesh --ipam-driver weavemesh --subnet SUBNET {name}'."
+        );
+    }
     if let InDocker::Missing(plugin) = &in_docker
-        && let Err(error) = named::create(plugin, &network).await
+        && let Err(error) = named::create(plugin, &created).await
     {
         // Another command may have been faster.
         let now = look_up(name, env).await?;
@@ -86,7 +93,7 @@ pub async fn create(request: &CreateNetwork, env: &Env) -> Result<NetworkInfo, F
             );
         }
     }
-    Ok(network)
+    Ok(created.network)
 }
 
 /// Removes this host's Docker network, and then the network itself.

@@ -154,9 +154,9 @@ impl Installed {
             .extend(path.iter().map(|path| (target.ip(), path.source)));
         let networks = self.node.networks();
         if let Some(entry) = networks.at(target.ip())
-            && !path
-                .as_ref()
-                .is_ok_and(|path| networks.at(path.source) == Some(entry))
+            && !path.as_ref().is_ok_and(|path| {
+                networks.at(path.source) == Some(entry) && (path.local || self.leads_to(path, target.ip()))
+            })
         {
             let name = &entry.network.name;
             return Route::Unusable(format!(
@@ -165,7 +165,7 @@ impl Installed {
         }
         match path {
             Ok(path) if path.local => Route::Local,
-            Ok(path) if path.device == self.bridge => {
+            Ok(path) if self.leads_to(&path, target.ip()) => {
                 Route::Overlay(self.route_replies(service, target).await)
             }
             _ if self.ranges.iter().any(|range| range.contains(target.ip())) => Route::Unusable(
@@ -175,6 +175,17 @@ impl Installed {
             Ok(_) => Route::External,
             Err(_) => Route::Unusable("no route".to_owned()),
         }
+    }
+
+    /// Returns whether a path leads to a container. The gateway of a named network reaches only those of this host.
+    fn leads_to(&self, path: &underlay::Path, target: IpAddr) -> bool {
+        let is_gateway = self
+            .links
+            .iter()
+            .any(|link| link.is_gateway && link.index == path.oif);
+        let mut identities = self.links.iter().filter_map(Link::identity);
+
+        path.device == self.bridge || (is_gateway && identities.any(|port| port.has(target)))
     }
 
     /// Routes the replies of a container on this host through the bridge. Returns the protocols for which that worked.

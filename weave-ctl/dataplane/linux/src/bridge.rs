@@ -200,7 +200,7 @@ pub(crate) async fn bring_up(nl: &Netlink, link: &Link) -> Result<Link, NetError
 }
 
 /// Sets the maximum MTU that the device accepts, so that a port never limits the MTU of the bridge.
-pub(super) async fn set_max_mtu(nl: &Netlink, link: &Link) -> Result<(), NetError> {
+pub(crate) async fn set_max_mtu(nl: &Netlink, link: &Link) -> Result<(), NetError> {
     match nl.set_mtu(link, MAX_MTU).await {
         Err(_) => nl.set_mtu(link, MIN_PORT_MTU).await,
         done => done,

@@ -19,10 +19,8 @@ const TCP_ESTABLISHED: u8 = 1;
 const TCP_SYN_SENT: u8 = 2;
 const TCP_TIME_WAIT: u8 = 6;
 const TCP_CLOSE_WAIT: u8 = 8;
-const TCP_LISTEN: u8 = 10;
-/// Sets of states, with one bit for each.
+/// Set of states, with one bit for each.
 const LIVE: u32 = !(1 << TCP_TIME_WAIT);
-const LISTENING: u32 = 1 << TCP_LISTEN;
 
 /// `struct inet_diag_sockid`: ports, addresses, interface and cookie.
 type SocketId = [u8; 48];
@@ -119,22 +117,6 @@ pub fn list() -> io::Result<Vec<Connection>> {
         }
     }
     Ok(connections)
-}
-
-/// Returns the TCP ports that have a listener for IPv4 but none for IPv6, in the namespace of the calling thread.
-///
-/// # Errors
-/// If the kernel refuses.
-pub fn ipv4_only_ports() -> io::Result<BTreeSet<u16>> {
-    let socket = netlink_sys::Socket::new(NETLINK_SOCK_DIAG)?;
-    let ports = |family: u8| {
-        let request = (SOCK_DIAG_BY_FAMILY, NLM_F_DUMP);
-        let ids = exchange(&socket, request, [family, TCP], LISTENING, &[0; _])?;
-        io::Result::Ok(BTreeSet::from_iter(
-            ids.iter().map(|(id, _)| ends(family, id)[0].port()),
-        ))
-    };
-    Ok(&ports(libc::AF_INET as u8)? - &ports(libc::AF_INET6 as u8)?)
 }
 
 /// Returns the local and the remote end of a socket.

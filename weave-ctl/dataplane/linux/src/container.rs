@@ -109,21 +109,11 @@ pub fn resolve(text: &str) -> Option<Result<Container, NetError>> {
 pub fn may_use_raw_sockets(pid: u32) -> bool {
     /// From capabilities(7).
     const CAP_NET_RAW: u32 = 13;
-    may_have(pid, CAP_NET_RAW)
-}
 
-/// As [`may_use_raw_sockets`], for `CAP_NET_ADMIN`.
-#[must_use]
-pub fn may_configure_network(pid: u32) -> bool {
-    const CAP_NET_ADMIN: u32 = 12;
-    may_have(pid, CAP_NET_ADMIN)
-}
-
-fn may_have(pid: u32, capability: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let set = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
     let set = set.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
-    set.is_some_and(|set| set >> capability & 1 != 0)
+    set.is_some_and(|set| (set >> CAP_NET_RAW) & 1 != 0)
 }
 
 /// Resolves the container `id` of a container engine by the process ID of its main process.

@@ -13,7 +13,7 @@ use crate::firewall::nft;
 use crate::nfnetlink::kernel::{self, EQUAL, META_FAMILY, NOT_EQUAL};
 use crate::nfnetlink::{self, compare, discard, load, message, meta, nested, nfta, number, text};
 use crate::omissions::Function;
-use crate::{NetError, Netlink, Netns, namespaces, own_address, plugin_pair, secondary};
+use crate::{NetError, Netlink, Netns, namespaces, plugin_pair, secondary};
 
 const TABLE: &str = "weave-guard";
 /// Maximum number of interfaces in a rule. The kernel allows 128 expressions.
@@ -58,8 +58,6 @@ pub struct Guard {
     pub is_sandbox: bool,
     /// Whether Docker's DNS server gets no queries. Those that are redirected to WeaveDNS are not affected.
     pub limits_lookups: bool,
-    /// Whether the gateways of its networks lead nowhere. Egress rules would see only the address to which those are translated.
-    pub closes_gateways: bool,
 }
 
 impl Guard {
@@ -68,7 +66,6 @@ impl Guard {
         interfaces: BTreeSet::new(),
         is_sandbox: true,
         limits_lookups: true,
-        closes_gateways: true,
     };
 
     /// Creates or replaces the table, in one transaction.
@@ -117,10 +114,6 @@ impl Guard {
                 load(kernel::NETWORK_HEADER, 16, 4),
                 compare(EQUAL, &EMBEDDED_DNS.octets()),
             ]));
-        }
-        if self.closes_gateways {
-            let priority = own_address::GATEWAY_PRIORITY.to_ne_bytes();
-            all.push(POSTROUTING.drop_if(vec![meta(kernel::META_PRIORITY), compare(EQUAL, &priority)]));
         }
         // This changes nothing, but is acknowledged after the errors of all other messages.
         all.push(table(kernel::NEW_TABLE, libc::NLM_F_ACK));

@@ -364,6 +364,7 @@ mod tests {
                 name: "shop".parse().unwrap(),
                 subnet: "10.40.0.0/22".parse().unwrap(),
                 internal: false,
+                gateway: None,
             },
             state: State::Active,
             created: 0,

@@ -19,7 +19,7 @@ use weave_types::address::IpNetwork;
 use super::expose::{Exposed, NamedSubnet};
 use super::firewall::managed::Tables;
 use super::firewall::nft::{self, FAMILIES};
-use super::{NetError, Netns, barrier, gwbridge, ipv6};
+use super::{NetError, Netns, barrier, gwbridge, ipv6, named_bridge};
 
 /// Name of the nftables tables.
 pub(crate) const TABLE: &str = "weave";
@@ -339,6 +339,7 @@ impl Table<'_> {
         let weave = &self.bridges.weave;
         let service = Text(SERVICE);
         let trusted = Text(TRUSTED);
+        let gateways = named_bridge::GROUP;
         let (redirect, discovery) = match self.family {
             "ip" => ("icmp type redirect", ""),
             _ => (
@@ -362,8 +363,12 @@ impl Table<'_> {
             ),
             ("inbound", self.inbound()),
             ("translated", "ct status dnat return\ndrop".to_owned()),
-            // Network policy knows containers by their addresses, which nobody outside may borrow.
-            ("not_container", all("saddr", "drop")),
+            // Network policy knows containers by their addresses, which nobody outside may borrow. The senders behind the gateway
+            // of a named network have been checked at their ports.
+            (
+                "not_container",
+                format!("iifgroup {gateways:#x} return\n{}", all("saddr", "drop")),
+            ),
             (
                 "from_containers",
                 format!(
@@ -429,7 +434,8 @@ impl Table<'_> {
             (
                 "output",
                 format!(
-                    "oifname \"{weave}\" {redirect} drop\noifname \"{weave}\" goto from_host\n{}",
+                    "oifname \"{weave}\" {redirect} drop\noifname \"{weave}\" goto from_host\n\
+                     oifgroup {gateways:#x} accept\n{}",
                     all("daddr", "goto from_host")
                 ),
             ),
@@ -488,6 +494,8 @@ impl Table<'_> {
         let ip = self.family;
         let mut text =
             "chain source_nat {\ntype nat hook postrouting priority 100; policy accept;\n".to_owned();
+        // Docker's own rules decide on its containers of named networks.
+        let _ = writeln!(text, "oifgroup {:#x} return", named_bridge::GROUP);
         // With br_netfilter this hook also sees frames that only cross the bridge, which have no incoming interface.
         // A container must not get the host's address by sending one to a destination outside its subnet.
         let _ = writeln!(

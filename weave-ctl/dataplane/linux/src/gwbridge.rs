@@ -17,7 +17,6 @@ use super::classic_bpf::{
     self, IPV6_SOURCE, Program, TC_ACT_SHOT, TC_ACT_UNSPEC, if_bytes, if_equal, if_source, statement,
 };
 use super::link::Link;
-use super::own_address::{self, Gateway};
 use super::{Mac, NetError, Netlink, Netns, TcDirection};
 
 /// Name of the bridge, and of its Docker network.
@@ -101,7 +100,7 @@ impl Port {
     pub async fn confine_starting(&self, guest: &Netlink) -> Result<(), NetError> {
         let exit = self.exit(guest).await?;
         let mac = exit.mac.ok_or(NetError::NotAttached)?;
-        let mut addresses = own_address::given_addresses(guest, None, exit.index).await?;
+        let mut addresses = guest.all_addresses_in(None, exit.index).await?;
         // Docker gives one address of each family.
         addresses.dedup_by_key(|address| address.is_ipv4());
         self.filter_or_close(mac, &addresses, Existing::Keep).await
@@ -117,21 +116,9 @@ impl Port {
     ///
     /// # Errors
     /// If it is gone.
-    pub async fn exit(&self, guest: &Netlink) -> Result<Link, NetError> {
+    async fn exit(&self, guest: &Netlink) -> Result<Link, NetError> {
         let exit = guest.link_by_index(self.link.peer.unwrap_or_default()).await?;
         exit.ok_or(NetError::NotAttached)
-    }
-
-    /// Returns the host's IPv4 and MAC address on the bridge.
-    ///
-    /// # Errors
-    /// If it has no address there.
-    pub async fn gateway(&self) -> Result<Gateway, NetError> {
-        let addresses = self.host.addresses(self.link.master.unwrap_or_default()).await?;
-        Ok(Gateway {
-            address: addresses.first().ok_or(NetError::NotAttached)?.ip(),
-            mac: self.bridge_mac,
-        })
     }
 
     async fn filter_or_close(
@@ -166,17 +153,6 @@ impl Port {
             classic_bpf::filter(&self.link, TcDirection::Egress, PRIORITY, &received),
         ]
     }
-}
-
-/// Returns whether the bridge exists, and has an IPv6 subnet.
-///
-/// # Errors
-/// If the kernel refuses.
-pub async fn has_ipv6(host: &Netlink) -> Result<bool, NetError> {
-    let Some(bridge) = host.find_link(NAME).await? else {
-        return Ok(false);
-    };
-    Ok(!host.ipv6_addresses_in(None, bridge.index).await?.is_empty())
 }
 
 fn pass() -> Program {

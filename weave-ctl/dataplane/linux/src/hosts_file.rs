@@ -115,14 +115,6 @@ impl Lines {
         }
     }
 
-    /// Makes one of the container's addresses the first for its host name.
-    pub fn prefer(&mut self, address: IpAddr, all: &[IpAddr]) {
-        let first = all.iter().filter_map(|one| self.position(*one)).min();
-        if let Some((first, own)) = first.zip(self.position(address)) {
-            self.0.swap(first, own);
-        }
-    }
-
     /// Removes the line for an address of the container. Docker doesn't recognise it after [`Self::unmap`].
     pub fn remove(&mut self, address: IpAddr) {
         if let Some(position) = self.position(address) {
@@ -254,8 +246,7 @@ fd00::7          six
         let mut lines = Lines(given.map(str::to_owned).into());
         lines.unmap(all[0]);
         lines.unmap(all[1]);
-        lines.prefer(all[1], &all);
-        assert_eq!(lines.0, [given[0], given[1], "10.41.0.1\tme", "10.40.0.1\tme"]);
+        assert_eq!(lines.0, [given[0], given[1], "10.40.0.1\tme", "10.41.0.1\tme"]);
         lines.remove(all[0]);
         assert_eq!(lines.0, [given[0], given[1], "10.41.0.1\tme"]);
     }

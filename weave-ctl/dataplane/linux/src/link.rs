@@ -72,6 +72,8 @@ pub struct Link {
     pub marks: Vec<Mark>,
     /// Whether the device is a port whose attachment has not ended yet, or was interrupted.
     pub is_unfinished: bool,
+    /// Whether the device is [Docker's bridge for a named network](crate::named_bridge).
+    pub is_gateway: bool,
 }
 
 /// Link group of ports that [`Link::is_unfinished`]. The kernel takes a group when it creates a device, but neither an
@@ -133,7 +135,10 @@ impl Link {
                 LinkAttribute::GsoMaxSegs(segments) => link.refuses_gso = *segments == 1,
                 LinkAttribute::Controller(master) => link.master = Some(*master),
                 LinkAttribute::Link(peer) => link.peer = Some(*peer),
-                LinkAttribute::Group(group) => link.is_unfinished = *group == UNFINISHED_GROUP,
+                LinkAttribute::Group(group) => {
+                    link.is_unfinished = *group == UNFINISHED_GROUP;
+                    link.is_gateway = *group == crate::named_bridge::GROUP;
+                }
                 LinkAttribute::IfAlias(alias) => link.alias = Some(alias.clone()),
                 LinkAttribute::LinkNetNsId(nsid) => link.peer_nsid = Some(*nsid),
                 LinkAttribute::PropList(names) => {

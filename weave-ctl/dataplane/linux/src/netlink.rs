@@ -13,13 +13,12 @@ use netlink_packet_core::{
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use netlink_packet_route::route::RouteMessage;
-use netlink_sys::protocols::NETLINK_ROUTE;
 use rtnetlink::Handle;
 use tokio::runtime;
 use tokio::sync::Mutex;
 
 use super::link_table::LinkTable;
-use super::{NetError, Netns, raw_netlink};
+use super::{NetError, Netns};
 use crate::link::ignore_errno;
 
 /// Header flag of a dump that changed while the kernel wrote it.
@@ -84,36 +83,6 @@ impl Netlink {
     /// Changes or removes an existing object.
     pub(crate) async fn change(&self, action: &str, message: Message) -> Result<(), NetError> {
         self.request(action, NLM_F_ACK, message).await.map(drop)
-    }
-
-    /// Creates, replaces and deletes objects with one system call, so that neither cancellation nor a crash stops halfway.
-    /// Returns the first error; the other changes are made nevertheless.
-    pub(crate) async fn batch(&self, action: &'static str, changes: Vec<Message>) -> Result<(), NetError> {
-        let Some(last) = changes.len().checked_sub(1) else {
-            return Ok(());
-        };
-        let mut bytes = Vec::new();
-        for (position, change) in changes.into_iter().enumerate() {
-            let creates = matches!(
-                change,
-                Message::NewAddress(_) | Message::NewRoute(_) | Message::NewNeighbour(_)
-            );
-            let mut request = NetlinkMessage::from(change);
-            request.header.flags = NLM_F_REQUEST;
-            if creates {
-                request.header.flags |= NLM_F_CREATE | NLM_F_REPLACE;
-            }
-            if position == last {
-                request.header.flags |= NLM_F_ACK;
-            }
-            request.finalize();
-            let mut encoded = vec![0; request.buffer_len()];
-            request.serialize(&mut encoded);
-            bytes.extend(encoded);
-        }
-        let exchange =
-            move || raw_netlink::exchange(&raw_netlink::subscribe(NETLINK_ROUTE, &[])?, &bytes, |_| {});
-        self.ns.try_run(action, exchange).await
     }
 
     /// Returns the routes of one table, or with `RT_TABLE_UNSPEC` of all, for the family of `like`.

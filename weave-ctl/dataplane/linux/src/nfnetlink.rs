@@ -95,12 +95,9 @@ pub(crate) mod kernel {
     pub(crate) const NOT_EQUAL: u32 = 1;
     /// `NFT_META_NFPROTO`.
     pub(crate) const META_FAMILY: u32 = 15;
-    pub(crate) const META_PRIORITY: u32 = 2;
-    pub(crate) const SOURCE_NAT: u32 = 0;
     pub(crate) const DESTINATION_NAT: u32 = 1;
     pub(crate) const INET: u8 = 1;
     pub(crate) const IPV4: u8 = 2;
-    pub(crate) const IPV6: u8 = 10;
 }
 
 /// Types of attributes, `NFTA_*` in `nf_tables.h`. `SREG` is the register that an expression reads, and `DREG` the one that it writes.
@@ -133,7 +130,6 @@ pub(crate) mod nfta {
     pub(crate) const CMP_DATA: u16 = 3;
     pub(crate) const META_DREG: u16 = 1;
     pub(crate) const META_KEY: u16 = 2;
-    pub(crate) const META_SREG: u16 = 3;
     pub(crate) const NAT_TYPE: u16 = 1;
     pub(crate) const NAT_FAMILY: u16 = 2;
     pub(crate) const NAT_REG_ADDR: u16 = 3;
@@ -188,15 +184,6 @@ pub(crate) fn compare(operator: u32, value: &[u8]) -> Vec<u8> {
 /// Encodes an expression that loads a property of the packet into register 1.
 pub(crate) fn meta(key: u32) -> Vec<u8> {
     expression("meta", &numbers(&[(nfta::META_DREG, 1), (nfta::META_KEY, key)]))
-}
-
-/// Encodes the expressions that set a property of the packet.
-pub(crate) fn set_meta(key: u32, value: u32) -> Vec<u8> {
-    [
-        set(1, &value.to_ne_bytes()),
-        expression("meta", &numbers(&[(nfta::META_KEY, key), (nfta::META_SREG, 1)])),
-    ]
-    .concat()
 }
 
 /// Encodes an expression that loads a constant into a register.

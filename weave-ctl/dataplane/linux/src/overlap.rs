@@ -10,12 +10,19 @@ use weave_types::address::IpNetwork;
 use super::{NetError, Netlink, underlay};
 
 /// Returns the destinations of the routes in the main table that have the family of `like`, without the default route
-/// and without routes through the devices in `ignore`.
+/// and without routes through the devices in `ignore` or the gateways of named networks.
 async fn host_routes(nl: &Netlink, like: IpNetwork, ignore: &[&str]) -> Result<Vec<IpNetwork>, NetError> {
     let mut ignored = Vec::new();
     for name in ignore {
         ignored.extend(nl.find_link(name).await?.map(|link| link.index));
     }
+    ignored.extend(
+        nl.links_where(|link| link.is_gateway)
+            .await?
+            .iter()
+            .map(|link| link.index),
+    );
+
     let routes = nl.routes(like.ip(), RouteHeader::RT_TABLE_MAIN).await?;
     Ok(routes
         .iter()

@@ -1,5 +1,5 @@
 //! Interfaces of Docker's network plugin (control.md 4.9). Weave creates the pair of interfaces; Docker moves one end
-//! into the container, renames it to `eth0` or `ethwe0`, and sets its address.
+//! into the container, renames it to `ethwe0`, and sets its address.
 
 use netlink_packet_route::link::LinkAttribute;
 use rtnetlink::LinkUnspec;
@@ -18,7 +18,7 @@ pub const GUEST_END: &str = "vethwg";
 const HIDDEN_END: &str = "vethwh";
 /// Name prefix of the interfaces in containers on the default network; Docker appends a number.
 pub const GUEST_PREFIX: &str = "ethwe";
-/// Name prefix that runtimes use for their own interfaces, and the plugin on named networks.
+/// Name prefix that runtimes use for their own interfaces.
 pub const RUNTIME_PREFIX: &str = "eth";
 /// Link group of the container ends. Unlike name and index, it stays the same when Docker moves them.
 pub(crate) const GUEST_GROUP: u32 = 0x7767;
@@ -157,6 +157,7 @@ pub async fn set_up(ns: &Netns, port: &Link, range: Option<Ipv6Range>) -> Result
         .ok_or(NetError::NotAttached)?;
     crate::link::check_name(&link.name)?;
     ns.sysctl(bridge::sysctls(&link.name)).await?;
+    pair::limit_packet_size(&guest, &link).await?;
     let identity = port.identity();
     let is_given = |address| identity.as_ref().is_none_or(|identity| identity.has(address));
     let addresses = ipv6::add_implied(&guest, &link, range, is_given).await?;

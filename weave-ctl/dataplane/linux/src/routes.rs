@@ -4,8 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol,
-    RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::RouteMessageBuilder;
@@ -53,48 +52,6 @@ async fn default_routes(nl: &Netlink) -> Result<Vec<RouteMessage>, NetError> {
         route.header.destination_prefix_length == 0 && route.header.kind == RouteType::Unicast
     });
     Ok(routes)
-}
-
-/// Returns the largest MTU of a namespace's default routes, in bytes; `None` if it has none.
-///
-/// # Errors
-/// If its routes cannot be listed.
-pub async fn default_mtu(nl: &Netlink) -> Result<Option<u32>, NetError> {
-    let mut largest = None;
-    for route in default_routes(nl).await? {
-        for attribute in &route.attributes {
-            if let RouteAttribute::Oif(index) = attribute
-                && let Some(link) = nl.link_by_index(*index).await?
-            {
-                largest = largest.max(underlay::mtu(&route).or(Some(link.mtu)));
-            }
-        }
-    }
-    Ok(largest)
-}
-
-/// Lowers the MTU of the default routes through an interface to `bytes`. With a lower MTU of its own, a veth would silently
-/// drop the larger packets that its bridge still delivers.
-///
-/// # Errors
-/// If the kernel refuses.
-pub async fn limit_default_mtu(nl: &Netlink, link: &Link, bytes: u32) -> Result<(), NetError> {
-    for mut route in default_routes(nl).await? {
-        let is_too_large = underlay::mtu(&route).unwrap_or(link.mtu) > bytes;
-        if is_too_large && route.attributes.contains(&RouteAttribute::Oif(link.index)) {
-            // The kernel refuses the flags with which it describes the state of the link.
-            route.header.flags &= RouteFlags::Onlink;
-            route
-                .attributes
-                .retain(|one| !matches!(one, RouteAttribute::Metrics(_) | RouteAttribute::CacheInfo(_)));
-            route
-                .attributes
-                .push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(bytes)]));
-            nl.replace("set the MTU of the default route", Message::NewRoute(route))
-                .await?;
-        }
-    }
-    Ok(())
 }
 
 /// Keeps Docker from choosing a subnet for a new bridge, as it avoids those that overlap a direct route. The route leads through
@@ -150,11 +107,9 @@ pub(crate) async fn add_by_source(
     routes: &[Route],
 ) -> Result<(), NetError> {
     let all = underlay::addresses(nl).await?;
-    // See `own_address`.
-    let is_copy = |ip: &IpAddr| addresses.iter().any(|own| own.ip() == *ip);
     let is_shared = |own: &&IpNetwork| {
         all.iter()
-            .any(|(index, ip)| *index != link.index && own.contains(*ip) && !is_copy(ip))
+            .any(|(index, ip)| *index != link.index && own.contains(*ip))
     };
     let table = FIRST_TABLE.wrapping_add(link.index);
     for own in addresses.iter().filter(is_shared) {

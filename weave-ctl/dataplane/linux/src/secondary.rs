@@ -11,7 +11,7 @@ use weave_types::address::IpNetwork;
 use crate::identity::Identity;
 use crate::link::{Link, container_bridges};
 use crate::marks::Mark;
-use crate::{NetError, Netlink, Netns, bridge, own_address};
+use crate::{NetError, Netlink, Netns, bridge, named_bridge};
 
 /// Interface inside a container, with the place that it leads to.
 #[derive(Debug)]
@@ -29,6 +29,8 @@ pub enum End {
     Inside,
     /// Port of the weave bridge.
     Weave,
+    /// Port of Docker's bridge for a named network, which leads nowhere until it is moved to the weave bridge.
+    Gated,
     /// Another device of this host.
     Host(Box<Link>),
     /// A network card, macvlan, or a pair into another namespace. No filter on this host sees only its frames.
@@ -61,6 +63,7 @@ async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<End, NetError> {
     Ok(match candidate {
         Some(port) if (port.peer_nsid, port.peer) != (Some(nsid), Some(link.index)) => End::Elsewhere,
         Some(port) if bridge::is_port(&port.name) => End::Weave,
+        Some(port) if named_bridge::veth::is_waiting(nl, &port).await? => End::Gated,
         Some(port) => End::Host(Box::new(port)),
         None => End::Elsewhere,
     })
@@ -71,7 +74,7 @@ async fn end_of(nl: &Netlink, nsid: i32, link: &Link) -> Result<End, NetError> {
 /// # Errors
 /// If the kernel does not list the addresses.
 pub async fn identity(nl: &Netlink, nsid: i32, interface: &Link) -> Result<Option<Identity>, NetError> {
-    let addresses = own_address::given_addresses(nl, Some(nsid), interface.index).await?;
+    let addresses = nl.all_addresses_in(Some(nsid), interface.index).await?;
     if !interface.up || addresses.is_empty() {
         return Ok(None);
     }

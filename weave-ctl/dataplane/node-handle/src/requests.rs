@@ -19,7 +19,7 @@ use weave_node::{Detail, NodeReport, Request, RequestError, Targets, TrustReques
 use weave_policy::document::{Document, DocumentId};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Address, Cidr};
-use weave_types::network::{Holder, Network, NetworkName, NetworkSpec};
+use weave_types::network::{GatewayChoice, Holder, Network, NetworkName, NetworkSpec};
 
 use crate::peer_names::ParsedPeers;
 use crate::{NodeHandle, Replied};
@@ -100,7 +100,13 @@ impl NodeHandle {
     /// # Errors
     /// If the network exists with other properties, no subnet can be had, or the disk fails.
     pub async fn hold_network(&self, spec: NetworkSpec, holder: Holder) -> Result<Network, RequestError> {
-        let routes = weave_types::routes::read().map_err(RequestError::internal)?;
+        let mut routes = weave_types::routes::read().map_err(RequestError::internal)?;
+
+        // Docker's bridge for this network is there before the hold. Docker creates no second one with its subnet.
+        if matches!((&holder, spec.gateway), (Holder::Docker(_), GatewayChoice::At(_))) {
+            routes.retain(|route| Some(route.destination) != spec.subnet || !route.device.starts_with("br-"));
+        }
+
         self.change_networks(weave_networks::Request::Hold(spec, holder, routes))
             .await
     }
@@ -111,6 +117,15 @@ impl NodeHandle {
     /// If the disk fails.
     pub async fn release_network(&self, holder: Holder) -> Result<(), RequestError> {
         self.change_networks(weave_networks::Request::Release(holder))
+            .await
+    }
+
+    /// Undoes this host's `weave network create`, and leaves the network to its other holders.
+    ///
+    /// # Errors
+    /// If the daemon is stopping, or the disk fails.
+    pub async fn withdraw_network(&self, name: NetworkName) -> Result<(), RequestError> {
+        self.change_networks(weave_networks::Request::Withdraw(name))
             .await
     }
 

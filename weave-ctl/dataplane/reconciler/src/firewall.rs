@@ -1,6 +1,7 @@
 //! Tasks that keep the firewall rules of this daemon. Only they, and the requests that change rules, wait for `nft`,
 //! `iptables` and `firewall-cmd`.
 
+mod gateway_rules;
 pub(crate) mod port_rules;
 pub(crate) mod traffic_rules;
 
@@ -16,6 +17,7 @@ use weave_types::address::Cidr;
 
 use crate::Repairs;
 use crate::handle::Shared;
+use gateway_rules::GatewayRules;
 use port_rules::PortRules;
 use traffic_rules::TrafficRules;
 
@@ -44,6 +46,7 @@ struct Wanted {
 pub(crate) struct Firewall {
     pub(crate) port_rules: PortRules,
     pub(crate) traffic_rules: TrafficRules,
+    pub(crate) gateway_rules: GatewayRules,
     wanted: watch::Sender<Wanted>,
     changed: watch::Sender<()>,
 }
@@ -53,6 +56,7 @@ impl Firewall {
         Self {
             port_rules,
             traffic_rules,
+            gateway_rules: GatewayRules::default(),
             wanted: watch::Sender::default(),
             changed: watch::Sender::default(),
         }
@@ -82,6 +86,7 @@ impl Firewall {
 /// Makes the rules follow the interfaces and ranges. Runs until aborted.
 pub(crate) async fn follow(host: Arc<Shared>) {
     let mut wanted = host.firewall.wanted.subscribe();
+    let mut gateways = host.firewall.gateway_rules.changes();
     loop {
         let Wanted { links, ranges, peers } = wanted.borrow_and_update().clone();
         if !links.is_empty() {
@@ -96,7 +101,14 @@ pub(crate) async fn follow(host: Arc<Shared>) {
             let fault = "the firewall rules of --no-masq-local are out of date";
             host.repairs.add("rules", fault, Err(error));
         }
-        let _ = wanted.changed().await;
+        if let Err(error) = host.firewall.gateway_rules.install(&host).await {
+            let fault = "the firewall rules of Docker's bridges are out of date";
+            host.repairs.add("rules", fault, Err(error));
+        }
+        tokio::select! {
+            _ = wanted.changed() => {}
+            _ = gateways.changed() => {}
+        }
     }
 }
 
@@ -127,6 +139,7 @@ pub(crate) async fn repair(host: Arc<Shared>) {
             host.firewall.changed.send_replace(());
             host.exposure.repair_rules(&mut repairs).await;
             host.firewall.port_rules.repair(&mut repairs).await;
+            host.firewall.gateway_rules.repair(&host, &mut repairs).await;
         }
         let mut pause = (began.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE);
         if !repairs.is_empty() {

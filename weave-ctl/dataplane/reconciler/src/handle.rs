@@ -13,7 +13,7 @@ use weave_linux::link::Link;
 use weave_linux::{Netlink, ipv6, overlap, time_limit};
 use weave_node::{Detail, NodeReport, RequestError};
 use weave_node_handle::NodeHandle;
-use weave_types::address::IpNetwork;
+use weave_types::address::{Cidr, IpNetwork};
 use weave_types::allowed::AllowedAddresses;
 
 use crate::exposure::Exposure;
@@ -145,6 +145,23 @@ impl HostHandle {
         isolated.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
         self.adopt_secondary_ports(primary, Vec::new()).await?;
         Ok(hold)
+    }
+
+    /// Makes Docker's bridge with this address the gateway of its named network, and closes it to the interfaces that Docker
+    /// puts there. Returns the bridge.
+    ///
+    /// # Errors
+    /// Fails if there is no such bridge, the kernel or the firewall refuses, or the daemon stops.
+    pub async fn open_gateway(&self, gateway: Cidr) -> Result<Link, RequestError> {
+        self.0.node.started().await?;
+
+        let opened = self.0.ask(|answer| Command::OpenGateway(gateway, answer)).await?;
+        let bridge = opened.map_err(|error| RequestError::BadRequest(format!("{error:#}")))?;
+
+        let installed = self.0.firewall.gateway_rules.install(&self.0).await;
+        installed.map_err(RequestError::internal)?;
+
+        Ok(bridge)
     }
 
     /// Tells the node of the other interfaces of the container behind a port, including those that it is about to get.

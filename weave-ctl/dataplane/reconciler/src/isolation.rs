@@ -80,6 +80,11 @@ impl Isolation {
         Arc::new(Networks::new(known.pool(), known.ipv6(), all))
     }
 
+    /// Returns the networks that are kept apart; `None` until the node's table is complete.
+    pub(crate) fn networks(&self) -> Option<Arc<Networks>> {
+        self.networks.clone()
+    }
+
     /// Replaces all ports; [`Self::write`] applies them.
     pub(crate) fn set_ports(&mut self, bridge: u32, ports: &[PortInfo]) {
         self.bridge = bridge;
@@ -198,6 +203,7 @@ mod tests {
                 name: "shop".parse().unwrap(),
                 subnet: "10.40.0.0/22".parse().unwrap(),
                 internal: false,
+                gateway: None,
             },
             state: State::Active,
             created: 0,

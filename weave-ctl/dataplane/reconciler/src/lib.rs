@@ -20,6 +20,7 @@ mod external;
 mod failures;
 mod fast_path;
 mod firewall;
+mod gateways;
 mod handle;
 mod isolation;
 mod lease;

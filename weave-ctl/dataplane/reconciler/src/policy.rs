@@ -386,7 +386,8 @@ impl State {
         self.ports.clear();
         let bridge = nl.link(&self.bridge).await?;
         let flags = self.flags.take();
-        let routes = !self.after_nat && !expose::addresses(nl, &bridge).await?.is_empty();
+        let has_gateways = !nl.links_where(|link| link.is_gateway).await?.is_empty();
+        let routes = !self.after_nat && (has_gateways || !expose::addresses(nl, &bridge).await?.is_empty());
         let exits = if self.after_nat {
             exits(nl, &self.bridge).await?
         } else {

@@ -431,7 +431,14 @@ impl Ports {
         let senders = ports.iter().filter_map(|port| checked(&host.config, port));
         let all = ports.iter().filter_map(|port| port.sender.as_ref());
         let by_address = all.flat_map(|sender| sender.addresses.iter().map(|address| (*address, sender.mac)));
-        overlays.set_container_macs(senders.map(|sender| sender.mac).collect(), by_address.collect());
+        let mut protected: BTreeSet<Mac> = senders.map(|sender| sender.mac).collect();
+        protected.extend(
+            links
+                .iter()
+                .filter(|link| link.is_gateway)
+                .filter_map(|link| link.mac),
+        );
+        overlays.set_container_macs(protected, by_address.collect());
         self.isolation.set_ports(bridge, &ports);
         if let Ok(datapath) = overlays.port_programs() {
             datapath.remove_stale_pins(|index| alive.contains(&index));

@@ -9,6 +9,7 @@ use weave_linux::bridge::is_port;
 use weave_linux::identity::Identity;
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
+use weave_linux::named_bridge::veth;
 use weave_linux::omissions::Function;
 use weave_linux::secondary::{self, End, Interface};
 use weave_node::Input;
@@ -71,6 +72,7 @@ impl SecondaryPorts {
                 && let (Some(peer), None) = (guest.peer, guest.peer_nsid)
                 && let Some(port) = host.nl.link_by_index(peer).await?
                 && !is_port(&port.name)
+                && !veth::is_waiting(&host.nl, &port).await?
             {
                 let port = secondary::adopt(&host.nl, &port, Some(identity)).await?;
                 self.add(host, overlays, &port).await?.primary = Some(primary.index);
@@ -213,6 +215,7 @@ impl SecondaryPorts {
                     interfaces.unfiltered.insert(link.index, link.name);
                     continue;
                 }
+                End::Gated => continue,
                 End::Host(port) => unless_gone(self.adopt(host, overlays, *port, nsid, &link).await)?,
                 End::Inside | End::Weave => {}
             }

@@ -9,11 +9,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, oneshot};
 use weave_api_types::Report;
 use weave_linux::bridge::is_port;
 use weave_linux::link::{Link, container_bridges};
+use weave_linux::named_bridge::{self, veth};
 use weave_linux::watch::{Change, Watcher};
 use weave_linux::{NetError, bandwidth, underlay};
 use weave_mesh::core::Input as MeshInput;
@@ -25,6 +27,7 @@ use weave_overlay::fastdp::esp::GRACE;
 use weave_paths::{KernelCommand, NewPath, PathInput, Protection, SessionId};
 use weave_policy::world::Exemption;
 use weave_types::Now;
+use weave_types::address::Cidr;
 use weave_types::next_multiple;
 
 use crate::devices::Devices;
@@ -33,6 +36,7 @@ use crate::drops::DropHistory;
 use crate::esp::Esp;
 use crate::external::ExternalSubnets;
 use crate::failures::Failures;
+use crate::gateways::{Gateways, Surroundings};
 use crate::handle::Shared;
 use crate::overlays::Overlays;
 use crate::ports::{Ports, polling_interval};
@@ -81,6 +85,8 @@ pub(crate) enum Command {
     Networks,
     /// As [`Self::Networks`], and answers whether the port with this interface index is isolated.
     Isolate(u32, oneshot::Sender<anyhow::Result<()>>),
+    /// As [`Self::Networks`], and answers with Docker's bridge once that works as the gateway with this address.
+    OpenGateway(Cidr, oneshot::Sender<anyhow::Result<Link>>),
     /// Applies the latest addresses that each host may use. As a command, it precedes the tables and ports that need them.
     Allowed,
     AddressUse(AddressUse),
@@ -109,6 +115,7 @@ pub(crate) struct Worker {
     devices: Devices,
     ports: Ports,
     secondary: SecondaryPorts,
+    gateways: Gateways,
     routes: Routes,
     external: ExternalSubnets,
     esp: Esp,
@@ -141,6 +148,7 @@ impl Worker {
             devices: Devices::new(mtu),
             ports,
             secondary: SecondaryPorts::default(),
+            gateways: Gateways::default(),
             virtual_servers: Vec::new(),
             routes: Routes::default(),
             external: ExternalSubnets::default(),
@@ -243,7 +251,15 @@ impl Worker {
                 pinned.transpose()?;
             }
             Command::Admit(port, answer) => {
-                drop(answer.send(self.ports.admit(host, &mut self.overlays, &port).await))
+                let admitted = self.ports.admit(host, &mut self.overlays, &port).await;
+                let routed = if veth::is_adopted(&port.name) {
+                    self.gateways.route(host).await
+                } else {
+                    Ok(())
+                };
+
+                drop(answer.send(admitted));
+                return routed;
             }
             Command::AdoptSecondary(port, pending, answer) => drop(
                 answer.send(
@@ -262,8 +278,10 @@ impl Worker {
                     self.due.reconcile = now;
                 }
                 self.external.set(now, host.node.networks());
-                return refreshed.and(self.reserve_subnets().await);
+                let connected = self.reconcile_gateways().await;
+                return refreshed.and(connected).and(self.reserve_subnets().await);
             }
+            Command::OpenGateway(gateway, answer) => drop(answer.send(self.open_gateway(gateway).await)),
             Command::Isolate(ifindex, answer) => {
                 let isolated = self.ports.isolation.confirm(host, &mut self.overlays, ifindex);
                 drop(answer.send(isolated));
@@ -396,9 +414,11 @@ impl Worker {
         }
         match change {
             Change::LinkDeleted(link) => {
+                let is_part_of_gateway = link.is_gateway || named_bridge::is_link(&link);
                 let Link { index, name, .. } = *link;
                 self.secondary.on_deleted(host, index).await;
                 is_broken = self.ports.on_deleted(host, overlays, index, &name).await
+                    || is_part_of_gateway
                     || self.devices.is_ours(host, overlays, index, &name);
             }
             Change::Link(link) if is_port(&link.name) => {
@@ -419,6 +439,7 @@ impl Worker {
             }
             Change::Address | Change::Lost => {
                 self.on_addresses().await;
+                self.route_gateways().await;
                 self.due.resolve = Now::ZERO;
             }
             Change::Route => {
@@ -604,6 +625,8 @@ impl Worker {
         }
         let isolated = self.ports.isolation.write(&self.host.config, &mut self.overlays);
         self.record_failure(isolated);
+        let connected = self.reconcile_gateways().await;
+        self.record_failure(connected);
         let limited = self.ports.lease.write(&mut self.overlays);
         self.record_failure(limited);
         let reserved = self.reserve_subnets().await;
@@ -613,6 +636,43 @@ impl Worker {
         // Another DNS server can take port 53 without a notification.
         if self.dns.is_some() && self.host.policy.may_have_rules() {
             self.tell_exemptions().await;
+        }
+    }
+
+    async fn open_gateway(&mut self, gateway: Cidr) -> anyhow::Result<Link> {
+        self.ports.isolation.refresh(&self.host, &mut self.overlays)?;
+        let networks = self
+            .ports
+            .isolation
+            .networks()
+            .context("the networks are unknown")?;
+
+        let mut around = Surroundings {
+            host: &self.host,
+            overlays: &mut self.overlays,
+            networks: &networks,
+        };
+        self.gateways.open(&mut around, gateway).await
+    }
+
+    /// Leaves the gateways as an earlier daemon has made them until the node's table of networks is complete.
+    async fn reconcile_gateways(&mut self) -> anyhow::Result<()> {
+        let Some(networks) = self.ports.isolation.networks() else {
+            return Ok(());
+        };
+
+        let mut around = Surroundings {
+            host: &self.host,
+            overlays: &mut self.overlays,
+            networks: &networks,
+        };
+        self.gateways.reconcile(&mut around).await
+    }
+
+    async fn route_gateways(&mut self) {
+        if self.ports.isolation.networks().is_some() && self.gateways.route(&self.host).await.is_err() {
+            // The reconciliation tries again, and reports a failure.
+            self.reconcile_soon();
         }
     }
 

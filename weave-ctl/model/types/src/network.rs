@@ -147,6 +147,47 @@ pub struct Network {
     pub subnet: Cidr,
     /// Whether the network has no exit: its containers reach nothing outside the subnet through it.
     pub internal: bool,
+    /// Address at which each host's Docker is the router of its own containers. It is never allocated.
+    ///
+    /// A network that began as one of Weave Net's has none, because a container may have any of its addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<Address>,
+}
+
+impl Network {
+    /// Returns the gateway with the subnet's prefix length. One outside the subnet, which only a forged record has, is ignored.
+    #[must_use]
+    pub fn gateway_address(&self) -> Option<Cidr> {
+        let addr = self
+            .gateway
+            .filter(|gateway| self.subnet.host_range().contains(*gateway))?;
+
+        Some(Cidr { addr, ..self.subnet })
+    }
+}
+
+/// Gateway that a client expects of a network.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum GatewayChoice {
+    /// That of the existing network. A new one gets the first address of its subnet.
+    #[default]
+    Automatic,
+    /// Exactly this address.
+    At(Address),
+    /// That of the existing network. A new one gets none.
+    NoneIfNew,
+}
+
+impl GatewayChoice {
+    /// Returns the gateway of a new network with this subnet.
+    #[must_use]
+    pub fn for_new(self, subnet: Cidr) -> Option<Address> {
+        match self {
+            Self::Automatic => Some(subnet.host_range().start),
+            Self::At(address) => Some(address),
+            Self::NoneIfNew => None,
+        }
+    }
 }
 
 /// Network that a client wants to use. A property that is `None` is taken from the existing network; a new one gets a
@@ -156,6 +197,7 @@ pub struct NetworkSpec {
     pub name: NetworkName,
     pub subnet: Option<Cidr>,
     pub internal: Option<bool>,
+    pub gateway: GatewayChoice,
 }
 
 impl From<NetworkName> for NetworkSpec {
@@ -164,6 +206,7 @@ impl From<NetworkName> for NetworkSpec {
             name,
             subnet: None,
             internal: None,
+            gateway: GatewayChoice::Automatic,
         }
     }
 }
@@ -367,6 +410,7 @@ mod tests {
                 name: name.parse().unwrap(),
                 subnet: subnet.parse().unwrap(),
                 internal: false,
+                gateway: None,
             },
             state,
             created: 0,

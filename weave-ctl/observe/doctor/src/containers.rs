@@ -43,7 +43,7 @@ fn duplicate_addresses(view: &View<'_>) -> Vec<Finding> {
         Finding::problem(Code::DuplicateAddress, what)
             .why("connections to the address reach either container")
             .run("remove one of the containers, and create it again")
-            .run("if Docker allocates their addresses, create their network with --ipam-driver weavemesh, or with a different --ip-range on each host")
+            .run("if Docker allocates their addresses, create their network with 'weave network create', or with a different --ip-range on each host")
     };
     users.into_iter().take(MAX_DUPLICATES).map(finding).collect()
 }

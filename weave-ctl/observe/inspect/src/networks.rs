@@ -88,6 +88,7 @@ mod tests {
                 name: name.parse().unwrap(),
                 subnet: format!("10.40.{number}.0/24").parse().unwrap(),
                 internal: false,
+                gateway: None,
             },
             state,
             created: 0,

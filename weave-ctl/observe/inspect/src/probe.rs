@@ -9,7 +9,6 @@ use socket2::{Domain, Protocol, Socket, Type};
 use weave_common::policy::{ICMP, ICMPV6, TCP, UDP};
 use weave_dns_server::client::{self, Mode};
 use weave_linux::container::Container;
-use weave_linux::own_address::Translation;
 use weave_linux::{Netlink, Netns, namespaces, underlay};
 use weave_names::search::SearchList;
 use weave_policy::workload::Port;
@@ -137,13 +136,6 @@ pub(crate) fn destination(test: &Test) -> Option<(IpAddr, Port)> {
     }
 }
 
-/// Returns the source address that rules see on a path out of a container.
-async fn source_at_port(guest: &Netlink, path: &underlay::Path) -> anyhow::Result<IpAddr> {
-    let link = guest.link_by_index(path.oif).await?;
-    let given = link.and_then(|link| Translation::at(&link)?.given_for(path.source));
-    Ok(given.map_or(path.source, |given| given.ip()))
-}
-
 pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker) -> anyhow::Result<Outcome> {
     let Probe { address, test } = probe;
     let ifindex = world.port_of(address);
@@ -173,7 +165,7 @@ pub(crate) async fn run(nl: &Netlink, world: &World, probe: Probe, asker: Asker)
             let guest = Netlink::open(&ns).await?;
             return Ok(match underlay::path_to(&guest, to).await {
                 Ok(path) => Outcome::Route {
-                    source: source_at_port(&guest, &path).await?,
+                    source: path.source,
                     gateway: path.gateway,
                     is_weave: path.local || Some(path.oif) == own,
                     device: path.device,

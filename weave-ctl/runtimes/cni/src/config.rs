@@ -8,7 +8,7 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 use weave_types::address::Cidr;
-use weave_types::network::{self, Network, NetworkName, NetworkSpec};
+use weave_types::network::{self, GatewayChoice, Network, NetworkName, NetworkSpec};
 
 use crate::error::{CniError, Code};
 
@@ -67,6 +67,7 @@ impl Config {
                     .map_err(|error| Code::Config.error(error))?,
                 subnet: self.subnet()?,
                 internal: self.internal,
+                gateway: GatewayChoice::Automatic,
             })),
         }
     }

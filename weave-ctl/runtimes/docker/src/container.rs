@@ -76,6 +76,19 @@ impl DockerContainer {
         Ok(())
     }
 
+    /// Returns what the port of a starting container needs: its labels and its bandwidth limit.
+    pub(crate) fn for_port(&self) -> Result<weave_endpoints::Container, Error> {
+        let mut container = weave_endpoints::Container {
+            name: self.name.clone(),
+            limits: self.bandwidth()?,
+            has_chosen_mac: self.has_chosen_mac,
+            ..Default::default()
+        };
+        self.label(&mut container)?;
+
+        Ok(container)
+    }
+
     /// Describes the container to WeaveDNS. `is_ours` tells the endpoints on networks of weave's drivers.
     pub(crate) fn as_client(&self, is_ours: impl Fn(&NetworkEndpoint) -> bool) -> containers::Container {
         let mut described = Record::default();

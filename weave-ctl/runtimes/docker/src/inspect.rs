@@ -70,6 +70,8 @@ pub struct DockerContainer {
     pub(crate) has_wait_mount: bool,
     /// Endpoints on Docker networks.
     pub(crate) endpoints: Vec<NetworkEndpoint>,
+    /// Whether the user has chosen a MAC address, on any network.
+    pub(crate) has_chosen_mac: bool,
     /// File on which Docker has mounted the network namespace.
     pub(crate) netns_path: String,
     /// Ports that are published while the container runs.
@@ -93,6 +95,9 @@ pub(crate) struct NetworkEndpoint {
     pub(crate) gateway: Option<String>,
     /// Value of `gw-priority` (since API 1.48).
     pub(crate) gw_priority: Option<i64>,
+    pub(crate) mac_address: Option<String>,
+    /// MAC address that the user has chosen. Only the engine's files have it, since Docker 25.
+    pub(crate) desired_mac_address: Option<String>,
     /// Name of the network.
     #[serde(skip)]
     pub(crate) network: String,
@@ -105,6 +110,22 @@ pub(crate) struct NetworkEndpoint {
 }
 
 impl NetworkEndpoint {
+    /// Returns whether this is an endpoint of the network with this ID and name. Before a container's first start, Docker has only
+    /// what the user has called the network.
+    pub(crate) fn is_on(&self, id: &str, name: &str) -> bool {
+        self.network_id == id
+            || self.network == name
+            || (!self.network.is_empty() && id.starts_with(&self.network))
+    }
+
+    pub(crate) fn ipv4_address(&self) -> Option<Ipv4Addr> {
+        self.address.as_deref()?.parse().ok()
+    }
+
+    pub(crate) fn mac(&self) -> Option<weave_linux::Mac> {
+        weave_linux::parse_mac(self.mac_address.as_deref()?)
+    }
+
     /// Returns whether the user has chosen the IPv4 address.
     pub(crate) fn has_fixed_address(&self) -> bool {
         let given = self.given.as_ref().and_then(|given| given.ipv4.as_ref());
@@ -218,6 +239,7 @@ struct Health {
 struct Config {
     hostname: String,
     domainname: String,
+    mac_address: Option<String>,
     stop_signal: Option<Value>,
     stop_timeout: Option<i64>,
     env: Option<Vec<String>>,
@@ -329,6 +351,13 @@ impl From<InspectResponse> for DockerContainer {
         let mounted = mounts
             .any(|mount| mount.destination == WAIT_MOUNT && !(mount.r#type == "volume" && mount.is_writable));
         let networks = wire.network_settings.networks.into_iter().flatten();
+        let endpoints: Vec<NetworkEndpoint> = networks
+            .filter_map(|(network, endpoint)| Some(NetworkEndpoint { network, ..endpoint? }))
+            .collect();
+        let desired_macs = endpoints.iter().map(|endpoint| &endpoint.desired_mac_address);
+        let has_chosen_mac = desired_macs
+            .chain([&wire.config.mac_address])
+            .any(|mac| mac.as_ref().is_some_and(|mac| !mac.is_empty()));
         // The rules of a starting container must be ready before its ports are bound.
         let ports = if wire.state.running && !wire.state.restarting {
             wire.network_settings.ports.unwrap_or_default()
@@ -377,9 +406,8 @@ impl From<InspectResponse> for DockerContainer {
                 None => Vec::new(),
             },
             has_wait_mount: mounted || wire.volumes.is_some_and(|v| v.contains_key(WAIT_MOUNT)),
-            endpoints: networks
-                .filter_map(|(network, endpoint)| Some(NetworkEndpoint { network, ..endpoint? }))
-                .collect(),
+            endpoints,
+            has_chosen_mac,
         }
     }
 }

@@ -13,8 +13,10 @@ use tracing::Instrument as _;
 use utoipa::ToSchema;
 use weave_api_types::v1::schema;
 use weave_linux::attach::{AttachRequest, attach, reconfigure};
+use weave_linux::identity::Identity;
 use weave_linux::link::{Link, check_name};
 use weave_linux::marks::Mark;
+use weave_linux::named_bridge::veth;
 use weave_linux::routes::Route;
 use weave_linux::{NetError, Netns, bandwidth, hosts_file, plugin_pair, underlay};
 use weave_node_handle::IfRemoved;
@@ -117,6 +119,8 @@ pub struct Request {
     pub record: Record,
     /// Network namespace of the record, if only its runtime can open that by its path.
     pub ns: Option<Netns>,
+    /// Host end of a veth that Docker has made for a named network. It becomes the port, in place of a new pair.
+    pub veth: Option<Link>,
     /// Addresses that the interface is to have.
     pub wanted: Vec<Wanted>,
     /// Routes, if they depend on the addresses.
@@ -281,7 +285,10 @@ impl Attaching {
         check_name(&record.interface.name)?;
         usable::mtu(record.interface.mtu)?;
         // A container on another network may have the Ethernet address that the user has chosen.
-        let is_chosen = same.is_none() && record.runtime.owns_interface() && record.interface.mac.is_some();
+        let is_chosen = same.is_none()
+            && record.runtime.owns_interface()
+            && record.interface.mac.is_some()
+            && (record.container.has_chosen_mac || !veth::is_adopted(&record.port));
         if is_chosen && state.control.node.networks().disjoint().next().is_some() {
             record.interface.substitute_mac = Some(local_unicast(rand::random()));
         }
@@ -331,7 +338,7 @@ impl Attaching {
         }
         let (saved, plugged) = tokio::join!(
             self.slot.store(Some(record.clone())),
-            self.plug_in(&record, request.is_explicit)
+            self.plug_in(&record, request.veth.as_ref(), request.is_explicit)
         );
         let mut notes = plugged?;
         let unsaved = std::mem::take(&mut *locked(&self.unsaved));
@@ -388,7 +395,9 @@ impl Attaching {
         }
         // Docker tells its plugin the container only after the address.
         let is_described_now = matches!(&self.before, Some(before) if before.container.id.is_empty());
-        if record.runtime == Runtime::Plugin && is_described_now && !record.container.has_fixed_address {
+        // On a named network a container has one address, as on any other bridge of Docker.
+        let takes_second = !record.container.has_fixed_address && !veth::is_adopted(&record.port);
+        if record.runtime == Runtime::Plugin && is_described_now && takes_second {
             self.inherit_second(record).await?;
         }
         if record.addresses.is_empty() && self.port.is_none() && record.runtime != Runtime::Plugin {
@@ -585,9 +594,18 @@ impl Attaching {
 
     /// Makes or changes the pair of interfaces. The container can use new addresses only once its rules are enforced.
     /// Returns warnings.
-    async fn plug_in(&self, record: &Record, is_explicit: bool) -> Result<Vec<String>, Error> {
+    async fn plug_in(
+        &self,
+        record: &Record,
+        veth: Option<&Link>,
+        is_explicit: bool,
+    ) -> Result<Vec<String>, Error> {
         let State { nl, settings, .. } = &*self.slot.state;
         let state = &self.slot.state;
+        if let Some(veth) = veth {
+            return state.adopt_veth(record, veth).await;
+        }
+
         let earlier = self.changed();
         let mut notes = Vec::from_iter(earlier.and_then(|before| lost_labels(before, record)));
         let has_other_sources = earlier.map_or(&Sources::None, Record::sources) != record.sources();
@@ -732,6 +750,21 @@ impl State {
             limits: record.limits(),
             sources: record.sources().clone(),
         }
+    }
+
+    /// Makes Docker's veth the port of a record, and opens it once its rules are enforced. Returns warnings.
+    async fn adopt_veth(&self, record: &Record, veth: &Link) -> Result<Vec<String>, Error> {
+        let addresses = self.complete(&record.networks());
+        let mac = record.interface.mac.unwrap_or_default();
+        let identity = Identity::new(mac, addresses.iter().map(IpNetwork::ip))
+            .seen_as(record.interface.substitute_mac)
+            .allowing(record.sources().clone());
+        veth::adopt(&self.nl, veth, &self.settings.bridge, &record.port, &identity).await?;
+
+        let warnings = self.enforce(record).await?;
+        veth::open(&self.nl, &record.port).await?;
+
+        Ok(warnings)
     }
 
     /// Applies the limits, source addresses and labels of an existing port. Returns warnings.

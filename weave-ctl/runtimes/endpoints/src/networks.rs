@@ -108,6 +108,7 @@ mod tests {
                 name: name.parse().unwrap(),
                 subnet: "10.40.0.0/22".parse().unwrap(),
                 internal: false,
+                gateway: None,
             },
             state,
             created: 0,

@@ -136,6 +136,8 @@ pub struct Container {
     pub sources: Sources,
     /// Whether the user has chosen the address that Docker's plugin is told.
     pub has_fixed_address: bool,
+    /// Whether the user has chosen a MAC address. Docker's IPAM driver is told one in any case.
+    pub has_chosen_mac: bool,
     /// Names for WeaveDNS.
     pub dns_names: Vec<String>,
     /// Hosts file and `resolv.conf`.

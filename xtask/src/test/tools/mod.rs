@@ -25,11 +25,10 @@ const FIRST_TIER: [Program; 5] = [
     Program::new("redis-server", "redis-server"),
 ];
 /// Programs that single tests of the nightly and release tiers need.
-const LATER_TIERS: [Program; 17] = [
+const LATER_TIERS: [Program; 16] = [
     Program::new("chromium", "chromium"),
     Program::new("firewalld", "firewalld"),
     Program::new("musl-gcc", "musl-tools"),
-    Program::new("docker-compose", "docker-compose"),
     Program::new("keepalived", "keepalived"),
     Program::new("haproxy", "haproxy"),
     Program::new("strace", "strace"),

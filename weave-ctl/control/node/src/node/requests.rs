@@ -80,6 +80,11 @@ impl Node {
             } => {
                 if let Some((subnet, addresses)) = subnet.zip(self.config.addresses.as_ref()) {
                     check_allocation(&self.networks(), addresses.range, subnet).map_err(RequestError::bad)?;
+                    let gateway = self
+                        .networks()
+                        .at(subnet.ip())
+                        .and_then(|entry| entry.network.gateway);
+                    preference.excluded.extend(gateway);
                 }
                 let timing = if early {
                     Timing::BeforeSave

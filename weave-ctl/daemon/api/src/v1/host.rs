@@ -46,6 +46,7 @@ pub(crate) fn routes() -> Routes<Arc<Host>> {
         .with(remove_service)
         .with(networks::list)
         .with(networks::create)
+        .with(networks::release)
         .with(networks::remove)
         .with(policy::apply)
         .with(policy::delete)

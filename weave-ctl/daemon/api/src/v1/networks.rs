@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use weave_api_types::v1::networks::{CreateNetwork, ListNetworks, NetworkInfo, NetworkList, RemoveNetwork};
+use weave_api_types::v1::networks::{
+    CreateNetwork, CreatedNetwork, ListNetworks, NetworkInfo, NetworkList, ReleaseNetwork, RemoveNetwork,
+};
 use weave_api_types::v1::{Done, Error};
-use weave_types::network::{Holder, NetworkSpec};
+use weave_types::network::{GatewayChoice, Holder, NetworkSpec};
 
 use super::host::Host;
 use super::rejected;
@@ -20,26 +22,46 @@ pub(super) async fn list(host: Arc<Host>, _: ListNetworks) -> Result<NetworkList
     })
 }
 
-pub(super) async fn create(host: Arc<Host>, request: CreateNetwork) -> Result<NetworkInfo, Error> {
+pub(super) async fn create(host: Arc<Host>, request: CreateNetwork) -> Result<CreatedNetwork, Error> {
     let CreateNetwork {
         name,
         subnet,
         internal,
+        gateway,
     } = request;
     let spec = NetworkSpec {
         name,
         subnet,
         internal,
+        gateway: gateway.map_or(GatewayChoice::Automatic, |gateway| {
+            GatewayChoice::At(gateway.into())
+        }),
     };
     let network = host.node.hold_network(spec, Holder::User).await?;
     let table = host.node.networks();
-    match table.all().iter().find(|entry| entry.network == network) {
-        Some(entry) => Ok(entry.into()),
-        None => Err(rejected(format!(
+    let Some(entry) = table.all().iter().find(|entry| entry.network == network) else {
+        return Err(rejected(format!(
             "the network {} was removed at the same time: try again",
             network.name
-        ))),
-    }
+        )));
+    };
+
+    let settings = host.endpoints.settings();
+    let bridge = host.endpoints.netlink().link(&settings.bridge).await;
+    let bridge = bridge.map_err(|error| rejected(error.to_string()))?;
+    let ipv6_subnet = settings.ipv6.and_then(|range| range.implied(network.subnet));
+
+    Ok(CreatedNetwork {
+        network: entry.into(),
+        ipv6_subnet: ipv6_subnet.map(|subnet| subnet.to_string()),
+        mtu: bridge.mtu,
+        weave_bridge: bridge.name,
+    })
+}
+
+pub(super) async fn release(host: Arc<Host>, request: ReleaseNetwork) -> Result<Done, Error> {
+    host.node.withdraw_network(request.name).await?;
+    Ok(Done {})
 }
 
 pub(super) async fn remove(host: Arc<Host>, request: RemoveNetwork) -> Result<Done, Error> {

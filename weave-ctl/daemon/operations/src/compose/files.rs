@@ -5,26 +5,18 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
 use sha2::{Digest as _, Sha256};
 
 use super::placement::RECORD;
-use super::project::{Definitions, from_yaml};
 use super::{Selection, dotenv};
 use crate::Failure;
 
-/// Names of the main file, in the order in which Compose 2 and Compose 1 prefer them.
+/// Names of the main file, in the order in which Compose prefers them.
 const MAIN: [&str; 4] = [
     "compose.yaml",
     "compose.yml",
     "docker-compose.yml",
     "docker-compose.yaml",
-];
-const MAIN_1: [&str; 4] = [
-    "docker-compose.yml",
-    "docker-compose.yaml",
-    "compose.yml",
-    "compose.yaml",
 ];
 /// Name of the file if it cannot be the one that Compose loads by itself.
 const SEPARATE: &str = "compose.weave.yaml";
@@ -60,7 +52,7 @@ impl Selection {
         {
             return PathBuf::new();
         }
-        let main = find_main(self, MAIN).unwrap_or_default();
+        let main = find_main(self).unwrap_or_default();
         main.parent().map(Path::to_owned).unwrap_or_default()
     }
 
@@ -124,11 +116,10 @@ pub(super) struct Files {
 }
 
 impl Files {
-    pub fn find(selection: &Selection, is_version_1: bool) -> Result<Self, Failure> {
+    pub fn find(selection: &Selection) -> Result<Self, Failure> {
         let mut sources = selection.listed();
         if sources.is_empty() {
-            let names = if is_version_1 { MAIN_1 } else { MAIN };
-            return Self::beside(find_main(selection, names)?);
+            return Self::beside(find_main(selection)?);
         }
         if sources.iter().any(|file| file == Path::new("-")) {
             bail!("The project cannot come from standard input. Name its file.");
@@ -223,7 +214,7 @@ impl Files {
             return true;
         };
         let listed = selection.in_variable().into_iter().next();
-        match listed.or_else(|| find_main(selection, MAIN).ok()) {
+        match listed.or_else(|| find_main(selection).ok()) {
             Some(main) => is_same(&main, named),
             None => is_same(&self.target.with_file_name("."), &selection.base().join(".")),
         }
@@ -268,25 +259,10 @@ impl Files {
         let text = self.sources.first().map(|main| origin(main)).unwrap_or_default() + body;
         format!("{MARKER}{}\n{text}", checksum(&text))
     }
-
-    /// Returns the last definition of each network in the user's files.
-    pub fn definitions(&self) -> Result<Definitions, Failure> {
-        #[derive(Deserialize)]
-        struct File {
-            networks: Option<Definitions>,
-        }
-        let mut all = Definitions::new();
-        for path in &self.sources {
-            let text = fs::read_to_string(path)
-                .map_err(|error| failure!("Cannot read {}: {error}", path.display()))?;
-            all.extend(from_yaml::<File>(&text)?.networks.unwrap_or_default());
-        }
-        Ok(all)
-    }
 }
 
 /// Searches the project's directory, and those above it.
-fn find_main(selection: &Selection, names: [&str; 4]) -> Result<PathBuf, Failure> {
+fn find_main(selection: &Selection) -> Result<PathBuf, Failure> {
     let current = std::env::current_dir().map_err(Failure::error)?;
     let start = current.join(selection.directory.clone().unwrap_or_default());
     let start = start
@@ -294,7 +270,7 @@ fn find_main(selection: &Selection, names: [&str; 4]) -> Result<PathBuf, Failure
         .map_err(|error| failure!("Cannot open {}: {error}", start.display()))?;
     let mut candidates = start
         .ancestors()
-        .flat_map(|directory| names.map(|name| directory.join(name)));
+        .flat_map(|directory| MAIN.map(|name| directory.join(name)));
     let Some(main) = candidates.find(|file| file.exists()) else {
         bail!(
             "There is no Compose file in {}. Change to the project's directory, or use -f.",

@@ -1,8 +1,8 @@
 //! `weave compose setup`: writes the override file that puts the networks of a Compose project on weave, and keeps the services of
 //! other hosts from starting on this one (docs/reference/compose.md).
 //!
-//! The file names no network. The plugin learns each network's name and `internal` from Docker, so the file stays right
-//! under any project name. Options of the IPAM driver could not carry them: Compose 2.40 discards those.
+//! Each network becomes a bridge with weave's IPAM driver. Docker needs its subnet at once, so this host holds the network from `setup`
+//! to `undo`, and the file has the subnet. It is therefore right only for one name of the project.
 
 mod dotenv;
 mod files;
@@ -24,18 +24,20 @@ use std::time::Duration;
 use serde::Deserialize;
 use tempfile::NamedTempFile;
 use weave_api_types::Report;
+use weave_api_types::network::NetworkState;
+use weave_api_types::v1::networks::{CreateNetwork, ReleaseNetwork};
 use weave_docker::plugin::options::STATIC_ADDRESSES;
 use weave_types::hostname::strip_domain;
-use weave_types::network;
+use weave_types::network::{self, NetworkName};
 
 use self::files::Files;
 pub use self::placement::Choice;
 use self::placement::{Placement, Running};
-use self::plan::{Host, Plan};
+use self::plan::{DockerNetwork, Host, Plan};
 use self::program::Compose;
 use self::project::Project;
 pub use self::project::Services;
-use crate::{Env, Failure, Outcome};
+use crate::{Env, Failure, Outcome, note};
 
 /// Time limit for each question to the daemon, to Docker and to Compose.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,21 +74,21 @@ pub struct Setup {
     pub warnings: Vec<String>,
     /// Words that run Compose for this project, with the file.
     pub compose: Vec<String>,
-    /// Whether the project must be taken down first, because Docker has one of its networks with another driver or other static addresses.
+    /// Whether the project must be taken down first, because Docker has one of its networks with other settings.
     pub needs_down: bool,
     /// Commands that create the external networks.
     pub preparations: Vec<String>,
 }
 
-/// Reads the project, and writes its override file. Without a `choice`, that of the last run stays. Changes nothing in Docker
-/// or in the cluster.
+/// Reads the project, and writes its override file. Without a `choice`, that of the last run stays. Creates the project's networks
+/// in the cluster, and changes nothing in Docker.
 ///
 /// # Errors
 /// If weave, Docker or Compose does not answer, the services cannot be placed like this, a network cannot be on weave, or a
 /// file cannot be written.
 pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env) -> Result<Setup, Failure> {
     let compose = Compose::find(selection).await?;
-    let files = Files::find(selection, compose.is_version_1)?;
+    let files = Files::find(selection)?;
     if let Some((file, true)) = files.edited() {
         bail!(
             "{} was edited after weave wrote it. Keep only your own settings in it, and then run:\n  weave compose setup SERVICE...",
@@ -113,16 +115,14 @@ pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env)
     placement.check_ties(&command)?;
     placement.check_doubles(&running(&report, &project), &command)?;
     let mut plan = Plan::new(&project, &placement.here, &host)?;
-    if !compose.is_version_1 {
-        plan.refuse_new_services(&project);
-    }
+    plan.refuse_new_services(&project);
+    hold_networks(&mut plan, &project, &host, env).await?;
 
     let section = render::Section {
         project: &project,
         excluded: &placement.excluded,
         moves: &plan.moves,
         host: &host,
-        is_version_1: compose.is_version_1,
     };
     let record = choice.map(|choice| choice.record(host_name)).unwrap_or_default();
     let services = record + &section.render();
@@ -141,12 +141,7 @@ pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env)
         return Ok(done);
     }
 
-    let networks = if compose.is_version_1 {
-        done.warnings.push(render::COPIES.to_owned());
-        render::replacing(&plan.moves, &host.driver, &files.definitions()?)
-    } else {
-        render::merging(&plan.moves, &host.driver)
-    };
+    let networks = render::networks(&plan.moves, &host.driver);
     let draft =
         draft(&files.target, &files.marked(&(networks + &services))).map_err(cannot_change(&files.target))?;
     let merged = compose.read(&files.followed_by(draft.path())).await?;
@@ -160,12 +155,64 @@ pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env)
     if let Some(name) = done.excluded.iter().find(is_kept) {
         bail!("This version of Compose cannot keep {name} off this host. Upgrade to 2.24.4 or later.");
     }
+    let earlier = files.earlier();
     draft
         .persist(&files.target)
         .map_err(|failed| cannot_change(&files.target)(failed.error))?;
     activate(&mut done, &files, selection, &compose)?;
     done.file = Some(files.target);
+
+    let is_needed = |name: &NetworkName| {
+        plan.moves
+            .iter()
+            .any(|one| one.is_held && one.request.name == *name)
+    };
+    let held_before = earlier.iter().flat_map(|(_, text)| render::held_networks(text));
+    release_networks(held_before.filter(|name| !is_needed(name)).collect(), env).await;
+
     Ok(done)
+}
+
+/// Finds or creates the networks that this host has a use for, and completes the plan with their subnets.
+async fn hold_networks(plan: &mut Plan, project: &Project, host: &Host, env: &Env) -> Outcome {
+    let needed = plan.moves.iter().filter(|one| one.is_held);
+    let requests: Vec<CreateNetwork> = needed.map(|one| one.request.clone()).collect();
+
+    for request in requests {
+        let name = &request.name;
+        let created = env.client().send(&request).await?;
+
+        if created.network.state != NetworkState::Active {
+            bail!(
+                "This host's network {name} is {}. 'weave doctor' says what to do.",
+                created.network.state
+            );
+        }
+        if created.network.gateway.is_none() {
+            bail!(
+                "The network {name} is in the style of Weave Net. Take the project down on all hosts, and repeat this command."
+            );
+        }
+
+        plan.complete(project, &created, host);
+    }
+
+    Ok(())
+}
+
+/// Leaves networks to their other users. A failure is only a warning, because the project's files are right by then.
+async fn release_networks(names: Vec<NetworkName>, env: &Env) {
+    for name in names {
+        let request = ReleaseNetwork { name };
+
+        if let Err(error) = env.client().send(&request).await {
+            let name = &request.name;
+            note(&format!(
+                "WARNING: the network {name} stays until you run 'weave network rm {name}': {}",
+                error.text
+            ));
+        }
+    }
 }
 
 /// Makes Compose load the written file, and warns of the commands that don't.
@@ -188,13 +235,13 @@ fn activate(done: &mut Setup, files: &Files, selection: &Selection, compose: &Co
     Ok(())
 }
 
-/// Removes what [`setup`] has written, and returns a description of each part. Needs no daemon.
+/// Removes what [`setup`] has written, and returns a description of each part. Without the daemon, the project's networks
+/// stay in the cluster.
 ///
 /// # Errors
 /// If the project is not found, the user has edited weave's file, or a file cannot be changed.
-pub async fn undo(selection: &Selection) -> Result<Vec<String>, Failure> {
-    let compose = Compose::find(selection).await?;
-    let files = Files::find(selection, compose.is_version_1)?;
+pub async fn undo(selection: &Selection, env: &Env) -> Result<Vec<String>, Failure> {
+    let files = Files::find(selection)?;
     if let Some((file, _)) = files.edited() {
         bail!(
             "{} was edited after weave wrote it. Keep only your own settings in it, and try again.",
@@ -206,9 +253,11 @@ pub async fn undo(selection: &Selection) -> Result<Vec<String>, Failure> {
     if files.is_default_project(selection) && dotenv::set_files(&path, None).map_err(cannot_change(&path))? {
         removed.push(format!("weave's line in {}", path.display()));
     }
-    for (file, _) in files.earlier() {
+    for (file, text) in files.earlier() {
         std::fs::remove_file(&file).map_err(cannot_change(&file))?;
         removed.push(file.display().to_string());
+
+        release_networks(render::held_networks(&text).collect(), env).await;
     }
     Ok(removed)
 }
@@ -227,10 +276,9 @@ fn draft(target: &Path, text: &str) -> std::io::Result<NamedTempFile> {
     Ok(file)
 }
 
-/// Uses only the report, which every user may read.
 async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
     let report = env.client().report().await?;
-    let driver = report.plugin.as_ref().map(|plugin| &plugin.mesh_driver_name);
+    let driver = report.plugin.as_ref().map(|plugin| &plugin.driver_name);
     let Some(driver) = driver.filter(|name| !name.is_empty()) else {
         bail!("weave's Docker plugin does not run on this host. Check 'weave options' and 'weave doctor'.");
     };
@@ -251,19 +299,16 @@ async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
         ipam.default_subnet.parse().map_err(Failure::error)?,
     )];
     subnets.extend(report.networks.iter().map(|one| (one.name.clone(), one.subnet)));
-    let listed = docker_networks().await?;
-    let reserved = |one: &Listed| {
-        Some((
-            one.name.clone(),
-            one.options.as_ref()?.get(STATIC_ADDRESSES)?.clone(),
-        ))
-    };
+
+    let mut allocators = vec![driver];
+    allocators.extend(report.plugin.as_ref().map(|plugin| &plugin.mesh_driver_name));
+    let listed = docker_networks().await?.into_iter();
+
     let host = Host {
         driver: driver.clone(),
         subnets,
         space,
-        static_addresses: listed.iter().filter_map(reserved).collect(),
-        docker_networks: listed.into_iter().map(|one| (one.name, one.driver)).collect(),
+        docker_networks: listed.map(|one| one.describe(&allocators)).collect(),
     };
     Ok((report, host))
 }
@@ -306,6 +351,29 @@ struct Listed {
     name: String,
     driver: String,
     options: Option<BTreeMap<String, String>>,
+    #[serde(rename = "IPAM", default)]
+    ipam: serde_json::Value,
+}
+
+impl Listed {
+    /// `allocators` are the names of weave's IPAM drivers.
+    fn describe(self, allocators: &[&String]) -> (String, DockerNetwork) {
+        let allocator = self.ipam["Driver"].as_str();
+        let mut subnets = self.ipam["Config"].as_array().into_iter().flatten();
+
+        let described = DockerNetwork {
+            is_on_weave: allocators.iter().any(|ours| allocator == Some(ours)),
+            subnet: subnets.find_map(|entry| entry["Subnet"].as_str()?.parse().ok()),
+            static_addresses: self
+                .options
+                .unwrap_or_default()
+                .remove(STATIC_ADDRESSES)
+                .unwrap_or_default(),
+            driver: self.driver,
+        };
+
+        (self.name, described)
+    }
 }
 
 async fn docker_networks() -> Result<Vec<Listed>, Failure> {

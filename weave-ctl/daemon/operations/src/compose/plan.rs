@@ -2,32 +2,44 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value};
-use weave_docker::plugin::options::{OUTBOUND_IPV6, PLACED_PROJECT, STATIC_ADDRESSES};
+use serde_json::{Map, Value, json};
+use weave_api_types::v1::networks::{CreateNetwork, CreatedNetwork};
+use weave_docker::plugin::network::named::bridge_options;
+use weave_docker::plugin::options::{MTU, PLACED_PROJECT, STATIC_ADDRESSES, TRUSTED_INTERFACES};
 use weave_types::address::Cidr;
 use weave_types::network::{self, NetworkName};
 
 use super::project::{Network, Project, Services, join};
 use crate::{Failure, Outcome};
 
-/// Drivers that weave's takes the place of. `weave` lets Docker allocate addresses, which then repeat on other hosts.
-const REPLACED_DRIVERS: [&str; 5] = ["", "default", "bridge", "overlay", "weave"];
-/// Option of Docker's drivers that weave's has too.
-const MTU: &str = "com.docker.network.driver.mtu";
+/// Docker's driver for the networks on weave.
+pub(super) const BRIDGE: &str = "bridge";
+/// Network and IPAM drivers that a bridge with weave's IPAM driver takes the place of.
+const REPLACED_DRIVERS: [&str; 6] = ["", "default", BRIDGE, "overlay", "weave", "weavemesh"];
 
 /// What the plan depends on, besides the project.
 #[derive(Debug)]
 pub(super) struct Host {
-    /// Name of weave's network and IPAM drivers.
+    /// Name of weave's IPAM driver for bridges.
     pub driver: String,
     /// Names and subnets of the cluster's networks, including the default network.
     pub subnets: Vec<(String, Cidr)>,
     /// Empty table, which tells the subnets that a network can have.
     pub space: network::Networks,
-    /// Drivers of the engine's networks, by name.
-    pub docker_networks: BTreeMap<String, String>,
-    /// Their option [`STATIC_ADDRESSES`], by name.
-    pub static_addresses: BTreeMap<String, String>,
+    /// The engine's networks, by name.
+    pub docker_networks: BTreeMap<String, DockerNetwork>,
+}
+
+/// Network that the engine has.
+#[derive(Clone, Debug, Default)]
+pub(super) struct DockerNetwork {
+    pub driver: String,
+    /// Whether one of weave's IPAM drivers allocates its addresses.
+    pub is_on_weave: bool,
+    /// First IPv4 subnet.
+    pub subnet: Option<Cidr>,
+    /// Option [`STATIC_ADDRESSES`]; empty if there is none.
+    pub static_addresses: String,
 }
 
 /// Network that moves to weave.
@@ -37,12 +49,17 @@ pub(super) struct Move {
     pub key: String,
     /// Name in Docker.
     pub name: String,
-    pub is_internal: bool,
-    pub disables_ipv6: bool,
-    /// Further driver options.
+    /// Request for the network in the cluster.
+    pub request: CreateNetwork,
+    /// Whether this host has a use for the network. Otherwise the file gives it no subnet, so Docker can't create it.
+    pub is_held: bool,
+    pub has_ipv6: bool,
+    /// Driver options besides the user's.
     pub options: Map<String, Value>,
-    /// New value of `ipam.config`, if it changes.
-    pub subnets: Option<Vec<Value>>,
+    /// Value of `ipam.config`.
+    pub subnets: Vec<Value>,
+    /// Whether the user has given an `ipam.config`.
+    pub replaces_subnets: bool,
 }
 
 #[derive(Debug, Default)]
@@ -70,7 +87,7 @@ impl Plan {
                 }
             } else if let Some(driver) = foreign {
                 plan.leave(key, driver);
-            } else if let Err(reason) = plan.add(project, key, network, host) {
+            } else if let Err(reason) = plan.add(project, key, is_used, host) {
                 let text = format!(
                     "The network {} cannot be on weave: {}",
                     key.escape_debug(),
@@ -109,11 +126,12 @@ impl Plan {
     }
 
     fn add_external(&mut self, name: &str, host: &Host) {
-        let ours = &host.driver;
         match host.docker_networks.get(name) {
             _ if name == network::DEFAULT => return,
-            Some(driver) if driver == ours => return,
-            Some(driver) if driver != "bridge" || name == "bridge" => return self.leave(name, driver),
+            Some(existing) if existing.is_on_weave => return,
+            Some(existing) if existing.driver != BRIDGE || name == BRIDGE => {
+                return self.leave(name, &existing.driver);
+            }
             Some(_) => self.warnings.push(format!(
                 "The external network {name} is a bridge, which ends at this host. To replace it, take down all projects \
                  that use it, run 'docker network rm {name}', and create it as shown below."
@@ -127,89 +145,94 @@ impl Plan {
         self.preparations.push(format!("weave network create {name}"));
     }
 
-    fn add(&mut self, project: &Project, key: &str, network: &Network, host: &Host) -> Outcome {
+    fn add(&mut self, project: &Project, key: &str, is_used: bool, host: &Host) -> Outcome {
+        let Some(network) = project.networks.get(key) else {
+            return Ok(());
+        };
+
         if network.name == network::DEFAULT {
             bail!("its name is that of the default network. Add 'external: true', or choose another name.");
         }
-        network.name.parse::<NetworkName>().map_err(Failure::error)?;
-        if network.enable_ipv4 == Some(false) {
-            bail!("every network of weave has IPv4. Remove enable_ipv4.");
-        }
-        self.check_options(key, network)?;
-        let mut kept = network.ipam.config.clone();
-        kept.retain(|entry| !is_ipv6(entry));
-        check_subnets(&network.name, &kept, host)?;
-        if network.enable_ipv6 || kept != network.ipam.config {
+        let name = network.name.parse::<NetworkName>().map_err(Failure::error)?;
+        check_options(network)?;
+
+        let mut subnets = network.ipam.config.clone();
+        subnets.retain(|entry| !is_ipv6(entry));
+        let subnet = check_subnets(&network.name, &subnets, host)?;
+        if subnets != network.ipam.config {
             self.warnings.push(format!(
                 "The network {key} loses its own IPv6 subnet, and any static addresses in it. Containers have IPv6 addresses \
                  if weave has the option ipv6."
             ));
         }
-        let existing = host.docker_networks.get(&network.name);
-        self.needs_down |= existing.is_some_and(|driver| *driver != host.driver);
+
         let mut options = Map::new();
-        if network.enable_ipv6 {
-            options.insert(OUTBOUND_IPV6.to_owned(), "true".into());
-        }
-        if network.enable_ipv6 && !network.internal {
-            self.warnings.push(format!(
-                "enable_ipv6 of the network {key} applies to the published ports of all weave containers on this host: IPv6 \
-                 clients then need a server that listens on IPv6. 'weave doctor' names those that don't."
-            ));
-        }
         let addresses = join(project.static_addresses(key), ",");
-        let reserved = host
-            .static_addresses
-            .get(&network.name)
-            .map_or("", String::as_str);
-        self.needs_down |= existing.is_some() && reserved != addresses;
+        let existing = host.docker_networks.get(&network.name);
+        self.needs_down |= existing.is_some_and(|existing| {
+            existing.driver != BRIDGE || !existing.is_on_weave || existing.static_addresses != addresses
+        });
         if !addresses.is_empty() {
             options.insert(STATIC_ADDRESSES.to_owned(), addresses.into());
         }
+
+        let gateway = subnets
+            .first()
+            .and_then(|entry| entry["gateway"].as_str()?.parse().ok());
         self.moves.push(Move {
-            options,
             key: key.to_owned(),
             name: network.name.clone(),
-            is_internal: network.internal,
-            disables_ipv6: network.enable_ipv6,
-            subnets: (kept != network.ipam.config).then_some(kept),
+            request: CreateNetwork {
+                name,
+                subnet,
+                internal: Some(network.internal),
+                gateway,
+            },
+            // The file keeps a network that Docker still has in the project, so that `down` removes it.
+            is_held: is_used || existing.is_some(),
+            has_ipv6: false,
+            options,
+            subnets,
+            replaces_subnets: !network.ipam.config.is_empty(),
         });
+
         Ok(())
     }
 
-    /// Refuses the options without which more could be reached than before.
-    fn check_options(&mut self, key: &str, network: &Network) -> Outcome {
-        for (option, value) in &network.driver_opts {
-            let is_off = weave_types::boolean(value) == Some(false);
-            let instead = match option.trim_start_matches("com.docker.network.bridge.") {
-                "enable_icc" if is_off => "a network policy (docs/reference/policy.md)",
-                "enable_ip_masquerade" if is_off && !network.internal => "'internal: true'",
-                "host_binding_ipv4" if value != "0.0.0.0" => "an address in each entry of 'ports'",
-                "com.docker.network.enable_ipv6" if is_off => continue,
-                own if own == MTU || own.starts_with("works.weave.") => continue,
-                _ => {
-                    self.warnings.push(format!(
-                        "The option {option} of the network {key} has no effect on weave."
-                    ));
-                    continue;
-                }
+    /// Gives a planned network the subnet and the settings that the cluster has answered with.
+    pub fn complete(&mut self, project: &Project, created: &CreatedNetwork, host: &Host) {
+        let name = &created.network.name;
+        let existing = host.docker_networks.get(name);
+        self.needs_down |= existing.is_some_and(|existing| existing.subnet != created.network.subnet);
+
+        for planned in self.moves.iter_mut().filter(|planned| planned.name == *name) {
+            let Some(given) = project.networks.get(&planned.key) else {
+                continue;
             };
-            bail!("weave does not enforce its option {option}. Replace that with {instead}.");
+
+            if given.enable_ipv6 && created.ipv6_subnet.is_none() {
+                self.warnings.push(format!(
+                    "The network {} has no IPv6 on weave. That needs weave's option ipv6, and a subnet in its pool.",
+                    planned.key
+                ));
+            }
+
+            planned.complete(given, created);
         }
-        Ok(())
     }
 
     /// Checks the project as Compose reads it with the new file, because its versions merge files differently.
     pub fn verify(&self, merged: &Project, host: &Host) -> Outcome {
         for planned in &self.moves {
             let is_as_planned = |network: &Network| {
-                network.driver == host.driver
+                network.driver == BRIDGE
                     && network.ipam.driver == host.driver
                     && network.name == planned.name
-                    && network.internal == planned.is_internal
-                    && !network.enable_ipv6
-                    && !network.ipam.config.iter().any(is_ipv6)
+                    && Some(network.internal) == planned.request.internal
+                    && network.enable_ipv6 == planned.has_ipv6
+                    && network.ipam.config.len() == planned.subnets.len()
             };
+
             // A network is missing if all its services run on other hosts.
             if !merged.networks.get(&planned.key).is_none_or(is_as_planned) {
                 bail!(
@@ -223,6 +246,56 @@ impl Plan {
     }
 }
 
+impl Move {
+    fn complete(&mut self, given: &Network, created: &CreatedNetwork) {
+        let mut ipv4 = self.subnets.first().cloned().unwrap_or_else(|| json!({}));
+        ipv4["subnet"] = json!(created.network.subnet);
+        ipv4["gateway"] = json!(created.network.gateway);
+
+        self.subnets = vec![ipv4];
+        self.subnets
+            .extend(created.ipv6_subnet.iter().map(|subnet| json!({"subnet": subnet})));
+        self.has_ipv6 = created.ipv6_subnet.is_some();
+
+        self.options.extend(bridge_options(created));
+
+        let given_mtu = given.driver_opts.get(MTU).and_then(|mtu| mtu.parse::<u32>().ok());
+        if given_mtu.is_some_and(|mtu| (1..created.mtu).contains(&mtu)) {
+            self.options.remove(MTU);
+        }
+
+        if let Some(others) = given.driver_opts.get(TRUSTED_INTERFACES) {
+            let all = format!("{others}:{}", created.weave_bridge);
+            self.options.insert(TRUSTED_INTERFACES.to_owned(), all.into());
+        }
+    }
+}
+
+/// Refuses the settings that a network on weave can't have.
+fn check_options(network: &Network) -> Outcome {
+    let option = |name: &str| {
+        let value = network
+            .driver_opts
+            .get(&format!("com.docker.network.bridge.{name}"))?;
+        weave_types::boolean(value)
+    };
+
+    if network.enable_ipv4 == Some(false) {
+        bail!("every network of weave has IPv4. Remove enable_ipv4.");
+    }
+    if option("inhibit_ipv4") == Some(true) {
+        bail!("weave needs the gateway's address on Docker's bridge. Remove the option inhibit_ipv4.");
+    }
+    if option("enable_icc") == Some(false) {
+        bail!(
+            "weave does not enforce its option com.docker.network.bridge.enable_icc. Replace that with a network policy \
+             (docs/reference/policy.md)."
+        );
+    }
+
+    Ok(())
+}
+
 /// Returns whether an entry of `ipam.config` has an IPv6 subnet.
 fn is_ipv6(entry: &Value) -> bool {
     entry["subnet"]
@@ -230,13 +303,13 @@ fn is_ipv6(entry: &Value) -> bool {
         .is_some_and(|subnet| subnet.contains(':'))
 }
 
-/// Checks the IPv4 entries of `ipam.config`, so that a conflict shows before the user takes the project down.
-fn check_subnets(name: &str, entries: &[Value], host: &Host) -> Outcome {
+/// Checks the IPv4 entries of `ipam.config`, so that a conflict shows before any network is created. Returns their subnet.
+fn check_subnets(name: &str, entries: &[Value], host: &Host) -> Result<Option<Cidr>, Failure> {
     let mut subnets = entries
         .iter()
         .filter_map(|entry| entry["subnet"].as_str()?.parse::<Cidr>().ok());
     let Some(subnet) = subnets.next().map(Cidr::network) else {
-        return Ok(());
+        return Ok(None);
     };
     if subnets.next().is_some() {
         bail!("it has several IPv4 subnets. Keep one.");
@@ -247,11 +320,10 @@ fn check_subnets(name: &str, entries: &[Value], host: &Host) -> Outcome {
             "its subnet {subnet} overlaps {taken} of the network {other}. Choose another subnet, or remove it."
         );
     }
-    // The plugin would make it a part of the default network.
     if !host.space.admits(subnet) {
         bail!(
             "its subnet {subnet} is reserved, or needs host keys (docs/reference/networks.md). Choose another subnet, or remove it."
         );
     }
-    Ok(())
+    Ok(Some(subnet))
 }

@@ -1,6 +1,6 @@
 //! Runs Compose.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use tokio::process::Command;
 
@@ -16,7 +16,6 @@ pub(super) struct Compose<'a> {
     program: &'static str,
     subcommand: Option<&'static str>,
     selection: &'a Selection,
-    pub is_version_1: bool,
 }
 
 impl<'a> Compose<'a> {
@@ -24,13 +23,21 @@ impl<'a> Compose<'a> {
         for (program, subcommand) in PROGRAMS {
             let mut command = Command::new(program);
             command.args(subcommand).args(["version", "--short"]);
-            if let Ok(version) = output(command).await {
-                return Ok(Self {
-                    program,
-                    subcommand,
-                    selection,
-                    is_version_1: version.starts_with("1."),
-                });
+            match output(command).await {
+                Ok(version) if version.starts_with("1.") => {
+                    bail!(
+                        "weave doesn't support Compose {}. Install Compose 2.24.4 or later.",
+                        version.trim()
+                    );
+                }
+                Ok(_) => {
+                    return Ok(Self {
+                        program,
+                        subcommand,
+                        selection,
+                    });
+                }
+                Err(_) => {}
             }
         }
         Err(failure!(
@@ -67,10 +74,10 @@ impl<'a> Compose<'a> {
     /// Reads the project that consists of these files, with the services of all profiles.
     pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
         let text = match self.config(files, &[]).await {
-            Err(error) if !self.is_version_1 => self.config_of_unused(files).await.map_err(|_| error)?,
-            result => result?,
+            Err(error) => self.config_of_unused(files).await.map_err(|_| error)?,
+            Ok(text) => text,
         };
-        Project::parse(&text, &self.project_name(files).unwrap_or_default())
+        Project::parse(&text)
     }
 
     /// Reads a project whose services cannot all run at once: some lack their `env_file`, or have the same `container_name`.
@@ -96,20 +103,6 @@ impl<'a> Compose<'a> {
             .args(["--profile", "*", "config"])
             .args(options);
         output(command).await
-    }
-
-    /// Returns the name that Compose 1 gives the project, but does not print.
-    fn project_name(&self, files: &[PathBuf]) -> Option<String> {
-        let selection = self.selection;
-        let directory = selection.directory.as_deref().or(files.first()?.parent())?;
-        let directory = Path::new(".").join(directory).canonicalize().ok()?;
-        let given = selection
-            .name
-            .clone()
-            .or_else(|| selection.variable("COMPOSE_PROJECT_NAME"));
-        let mut name = given.or_else(|| Some(directory.file_name()?.to_string_lossy().into_owned()))?;
-        name.retain(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-        Some(name.to_ascii_lowercase())
     }
 }
 

@@ -1,10 +1,10 @@
-//! Project as `config` of Compose 1.29 and 2 prints it. No I/O.
+//! Project as `config` of Compose prints it. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use weave_docker::container::is_part_of_host;
 
 use crate::Failure;
@@ -135,23 +135,20 @@ pub(super) struct Ipam {
     pub config: Vec<Value>,
 }
 
-/// Networks of a Compose file as its author wrote them, with variables, by their keys.
-pub(super) type Definitions = BTreeMap<String, Option<Map<String, Value>>>;
-
 /// Parses a document of YAML.
 pub(super) fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
     serde_saphyr::from_str(text).map_err(|error| failure!("Cannot read the Compose project: {error}"))
 }
 
 impl Project {
-    /// Parses the output of `config`, and adds what Compose 1 leaves implicit. `name` is the project's name.
-    pub fn parse(text: &str, name: &str) -> Result<Self, Failure> {
+    /// Parses the output of `config`, and adds what Compose leaves implicit.
+    pub fn parse(text: &str) -> Result<Self, Failure> {
         let mut project = from_yaml::<Self>(text)?;
-        if project.name.is_empty() {
-            name.clone_into(&mut project.name);
-        }
         let Self {
-            services, networks, ..
+            name,
+            services,
+            networks,
+            ..
         } = &mut project;
         for service in services.values_mut() {
             if service.networks.is_empty() && service.network_mode.is_empty() {

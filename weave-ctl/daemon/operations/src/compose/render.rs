@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use serde_json::json;
 use weave_docker::container::service_link;
 use weave_docker::plugin::options::SETUP_LABEL;
+use weave_types::network::NetworkName;
 
 use super::files::checksum;
-use super::plan::{Host, Move};
-use super::project::{Definitions, Project, Service, Services};
+use super::plan::{BRIDGE, Host, Move};
+use super::project::{Project, Service, Services};
 
-/// Warning that goes with [`replacing`].
-pub(super) const COPIES: &str = "Compose 1 cannot merge networks, so the file has copies of yours. A change to a network, \
-     such as its name or 'internal', has no effect until you run 'weave compose setup' again.";
+/// Beginning of the comment with the names of the networks that this host holds for the project.
+const HELD: &str = "# This host keeps these networks until 'weave compose undo':";
 
 /// Keys for which Compose needs a container, a volume or a file on this host, even if the service has no replicas.
 const LOCAL_KEYS: [&str; 5] = ["volumes", "volumes_from", "ipc", "pid", "env_file"];
@@ -20,66 +20,43 @@ const LOCAL_KEYS: [&str; 5] = ["volumes", "volumes_from", "ipc", "pid", "env_fil
 /// with that profile.
 const PROFILE_KEYS: [&str; 4] = ["profiles", "depends_on", "links", "container_name"];
 
-/// Returns the file for Compose 2, which merges it into the user's definitions.
-pub(super) fn merging(moves: &[Move], driver: &str) -> String {
-    let mut text = heading(moves);
+/// Returns the section `networks`, which Compose merges into the user's definitions. `driver` is weave's IPAM driver.
+pub(super) fn networks(moves: &[Move], driver: &str) -> String {
+    if moves.is_empty() {
+        return "networks: {}\n".to_owned();
+    }
+
+    let mut text = HELD.to_owned();
+    for network in moves.iter().filter(|network| network.is_held) {
+        text += &format!(" {}", network.name);
+    }
+    text += "\nnetworks:\n";
+
     for network in moves {
-        text += &format!("  {}:\n", json!(network.key));
-        if network.is_internal {
-            text += "    # Compose 1 would lose 'internal'. The tag makes it refuse this file.\n";
-            text += &format!("    driver: !override {driver}\n");
-        } else {
-            text += &format!("    driver: {driver}\n");
-        }
-        if network.disables_ipv6 {
-            text += "    enable_ipv6: false\n";
-        }
+        text += &format!("  {}:\n    driver: {BRIDGE}\n", json!(network.key));
+        text += &format!("    enable_ipv6: {}\n", network.has_ipv6);
         if !network.options.is_empty() {
             text += &format!("    driver_opts: {}\n", json!(network.options));
         }
+
+        // Without the tag, Compose would keep the user's entries beside these.
+        let tag = if network.replaces_subnets {
+            "!override "
+        } else {
+            ""
+        };
         text += &format!("    ipam:\n      driver: {driver}\n");
-        if let Some(subnets) = &network.subnets {
-            let tag = if subnets.is_empty() { "!reset" } else { "!override" };
-            text += &format!("      config: {tag} {}\n", json!(subnets));
-        }
+        text += &format!("      config: {tag}{}\n", json!(network.subnets));
     }
+
     text
 }
 
-/// Returns the file for Compose 1, in which the last definition of a network replaces the others. Variables stay
-/// unexpanded, so that a name such as `${STAGE}_back` still differs between projects.
-pub(super) fn replacing(moves: &[Move], driver: &str, definitions: &Definitions) -> String {
-    let mut text = heading(moves);
-    if moves.is_empty() {
-        // Compose 1 would take an empty file for its oldest format, and refuse to merge it.
-        text += "version: \"3.9\"\n";
-    }
-    for network in moves {
-        let mut fields = definitions
-            .get(&network.key)
-            .cloned()
-            .flatten()
-            .unwrap_or_default();
-        let mut ipam = json!({"driver": driver});
-        let given = fields.get("ipam").and_then(|ipam| ipam["config"].as_array());
-        if let Some(subnets) = network.subnets.as_ref().or(given) {
-            ipam["config"] = json!(subnets);
-        }
-        fields.insert("driver".to_owned(), json!(driver));
-        fields.insert("ipam".to_owned(), ipam);
-        if network.disables_ipv6 {
-            fields.insert("enable_ipv6".to_owned(), json!(false));
-        }
-        if !network.options.is_empty() {
-            let options = fields.get("driver_opts").and_then(|given| given.as_object());
-            let mut options = options.cloned().unwrap_or_default();
-            options.extend(network.options.clone());
-            fields.insert("driver_opts".to_owned(), options.into());
-        }
-        text += &format!("  {}:\n", json!(network.key));
-        text.extend(fields.iter().map(|(key, value)| format!("    {key}: {value}\n")));
-    }
-    text
+/// Returns the names of the networks that this host has held for a file.
+pub(super) fn held_networks(text: &str) -> impl Iterator<Item = NetworkName> {
+    let line = text.lines().find_map(|line| line.strip_prefix(HELD));
+
+    line.unwrap_or_default().split_whitespace().flat_map(str::parse)
 }
 
 /// Inputs of the section `services`.
@@ -89,7 +66,6 @@ pub(super) struct Section<'a> {
     pub excluded: &'a Services,
     pub moves: &'a [Move],
     pub host: &'a Host,
-    pub is_version_1: bool,
 }
 
 impl Section<'_> {
@@ -121,7 +97,7 @@ impl Section<'_> {
             .iter()
             .filter(|one| service.networks.contains_key(&one.key));
         let settings = Vec::from_iter(used.map(|one| json!([one.key, one.options, one.subnets])));
-        if settings.is_empty() || self.is_version_1 {
+        if settings.is_empty() {
             return None;
         }
         let labels = json!({SETUP_LABEL: checksum(&json!(settings).to_string())});
@@ -140,14 +116,14 @@ impl Section<'_> {
         if service.scale.is_none() || !service.deploy["replicas"].is_null() {
             lines.push("deploy: {replicas: 0}".to_owned());
         }
-        if !self.is_version_1 {
-            lines.extend(self.without_image(name, service));
-            lines.extend(self.without_networks(service));
-            lines.extend(LOCAL_KEYS.map(|key| format!("{key}: !reset null")));
-            if !service.profiles.is_empty() {
-                lines.extend(PROFILE_KEYS.map(|key| format!("{key}: !reset null")));
-            }
+
+        lines.extend(self.without_image(name, service));
+        lines.extend(self.without_networks(service));
+        lines.extend(LOCAL_KEYS.map(|key| format!("{key}: !reset null")));
+        if !service.profiles.is_empty() {
+            lines.extend(PROFILE_KEYS.map(|key| format!("{key}: !reset null")));
         }
+
         lines
     }
 
@@ -239,13 +215,4 @@ pub(super) fn without_env_files<'a>(services: impl Iterator<Item = &'a str>) -> 
     let mut text = "services:\n".to_owned();
     text.extend(services.map(|name| format!("  {}:\n    env_file: !reset null\n", json!(name))));
     text
-}
-
-fn heading(moves: &[Move]) -> String {
-    let heading = if moves.is_empty() {
-        "networks: {}\n"
-    } else {
-        "networks:\n"
-    };
-    heading.to_owned()
 }

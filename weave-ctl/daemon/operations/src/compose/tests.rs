@@ -2,25 +2,57 @@
 
 use std::fs;
 
-use super::project::{Project, from_yaml};
+use weave_api_types::v1::networks::{CreatedNetwork, NetworkInfo};
+
 use super::*;
 
 fn host() -> Host {
-    let networks = [
-        ("shop_old", "bridge"),
-        ("proxy", "bridge"),
-        ("ready", "weavemesh"),
-    ];
+    let bridge = |name: &str, is_on_weave| {
+        let network = DockerNetwork {
+            driver: "bridge".to_owned(),
+            is_on_weave,
+            ..DockerNetwork::default()
+        };
+        (name.to_owned(), network)
+    };
+
     Host {
-        driver: "weavemesh".to_owned(),
+        driver: "weave".to_owned(),
         subnets: vec![("other".to_owned(), "10.47.252.0/22".parse().unwrap())],
         space: network::Networks::new("10.40.0.0/13".parse().ok(), None, Vec::new())
             .with_external("10.32.0.0/12".parse().unwrap()),
-        static_addresses: BTreeMap::new(),
-        docker_networks: networks
-            .map(|(name, driver)| (name.to_owned(), driver.to_owned()))
-            .into(),
+        docker_networks: [
+            bridge("shop_old", false),
+            bridge("proxy", false),
+            bridge("ready", true),
+        ]
+        .into(),
     }
+}
+
+/// Parses the project `shop`.
+fn parse(text: &str) -> Project {
+    Project::parse(&format!("name: shop\n{text}")).unwrap()
+}
+
+/// Returns the section `networks` of a project, once the cluster has created what its plan asks for.
+fn networks_section(project: &Project, plan: &mut Plan) -> String {
+    let request = plan.moves[0].request.clone();
+    let subnet = request.subnet.unwrap_or("10.40.0.0/22".parse().unwrap());
+
+    let created = CreatedNetwork {
+        network: NetworkInfo {
+            name: request.name.to_string(),
+            gateway: request.gateway.or(Some(subnet.host_range().start.into())),
+            ..NetworkInfo::of_default(Some(subnet))
+        },
+        ipv6_subnet: None,
+        mtu: 1376,
+        weave_bridge: "weave".to_owned(),
+    };
+    plan.complete(project, &created, &host());
+
+    render::networks(&plan.moves, "weave")
 }
 
 /// Returns a project with one service, which has `settings` on the network `back`.
@@ -28,7 +60,7 @@ fn project(settings: &str, network: &str) -> Project {
     let text = format!(
         "services:\n  db:\n    networks:\n      back: {{{settings}}}\nnetworks:\n  back: {{{network}}}\n"
     );
-    Project::parse(&text, "shop").unwrap()
+    parse(&text)
 }
 
 fn planned(network: &str) -> Plan {
@@ -45,26 +77,34 @@ fn services_section(project: &Project, excluded: &str) -> String {
         excluded: &names(excluded),
         moves: &Plan::new(project, &names(""), &host()).unwrap().moves,
         host: &host(),
-        is_version_1: false,
     };
     section.render()
 }
 
 #[test]
-fn the_file_names_only_drivers() {
-    let implicit = Project::parse("services: {web: {image: box}}\nnetworks: {unused: {}}", "shop").unwrap();
-    let plan = Plan::new(&implicit, &names("web"), &host()).unwrap();
-    assert_eq!(plan.moves[0].name, "shop_default");
-    let expected = "networks:\n  \"default\":\n    driver: weavemesh\n    ipam:\n      driver: weavemesh\n";
-    assert_eq!(render::merging(&plan.moves, "weavemesh"), expected);
+fn the_file_makes_each_network_a_bridge_with_its_subnet() {
+    let project = parse("services: {web: {image: box}}\nnetworks: {unused: {}}");
+    let mut plan = Plan::new(&project, &names("web"), &host()).unwrap();
+    let text = networks_section(&project, &mut plan);
+
+    let expected = r#"networks:
+  "default":
+    driver: bridge
+    enable_ipv6: false
+    driver_opts: {"com.docker.network.bridge.trusted_host_interfaces":"weave","com.docker.network.driver.mtu":"1376"}
+    ipam:
+      driver: weave
+      config: [{"gateway":"10.40.0.1","subnet":"10.40.0.0/22"}]
+"#;
+    assert!(text.ends_with(expected), "{text}");
     assert!(plan.warnings.is_empty() && !plan.needs_down);
 
-    let plan = planned("name: shop_old, driver: overlay");
-    assert_eq!(
-        render::merging(&plan.moves, "weavemesh"),
-        expected.replace("default", "back")
-    );
-    assert!(plan.needs_down);
+    let held: Vec<String> = render::held_networks(&text)
+        .map(|name| name.to_string())
+        .collect();
+    assert_eq!(held, ["shop_default"]);
+
+    assert!(planned("name: shop_old, driver: overlay").needs_down);
 }
 
 #[test]
@@ -74,7 +114,7 @@ fn links_are_repeated_as_external_links() {
   legacy: {links: [db], network_mode: bridge}
 ";
     let expected = "services:\n  \"web\":\n    external_links: [\"cache\",\"cache:cache._service\",\"db:database\",\"db:db._service\"]\n";
-    let section = services_section(&Project::parse(text, "shop").unwrap(), "");
+    let section = services_section(&parse(text), "");
     assert!(section.starts_with(expected), "{section}");
 }
 
@@ -82,19 +122,6 @@ fn links_are_repeated_as_external_links() {
 fn a_service_changes_with_the_options_of_its_network() {
     let section = |settings| services_section(&project(settings, ""), "");
     assert_ne!(section(""), section("ipv4_address: 172.22.1.5"));
-}
-
-#[test]
-fn compose_1_gets_whole_definitions_with_their_variables() {
-    let plan = planned("name: test_back, internal: true");
-    let definitions: project::Definitions =
-        from_yaml("back: {name: '${STAGE}_back', internal: true}").unwrap();
-    let text = render::replacing(&plan.moves, "weavemesh", &definitions);
-    assert!(
-        text.contains("name: \"${STAGE}_back\"\n") && text.contains("internal: true\n"),
-        "{text}"
-    );
-    assert!(render::merging(&plan.moves, "weavemesh").contains("driver: !override"));
 }
 
 #[test]
@@ -116,16 +143,18 @@ fn external_and_foreign_networks_stay() {
 
 #[test]
 fn ipv4_settings_stay_and_those_of_ipv6_are_dropped() {
-    let plan = planned(
-        "driver_opts: {com.docker.network.driver.mtu: '1300'}, ipam: {config: [{subnet: 172.22.1.0/24, gateway: 172.22.1.9}]}",
-    );
-    assert!(plan.moves[0].subnets.is_none() && plan.warnings.is_empty());
+    let own = "driver_opts: {com.docker.network.driver.mtu: '1300'}, ipam: {config: [{subnet: 172.22.1.0/24, gateway: 172.22.1.9}]}";
+    let mut plan = planned(own);
+    let text = networks_section(&project("", own), &mut plan);
+    assert!(text.contains("172.22.1.9") && !text.contains("mtu"), "{text}");
+    assert!(plan.warnings.is_empty());
 
-    let both = "driver: weavemesh, ipam: {driver: weavemesh, config: [{subnet: 172.22.1.0/24}, {subnet: 'fd00::/64'}]}";
-    let plan = planned(both);
-    let text = render::merging(&plan.moves, "weavemesh");
+    let both =
+        "driver: bridge, ipam: {driver: weave, config: [{subnet: 172.22.1.0/24}, {subnet: 'fd00::/64'}]}";
+    let mut plan = planned(both);
+    let text = networks_section(&project("", both), &mut plan);
     assert!(
-        text.contains("config: !override [{\"subnet\":\"172.22.1.0/24\"}]"),
+        text.contains("config: !override [{\"gateway\":\"172.22.1.1\",\"subnet\":\"172.22.1.0/24\"}]"),
         "{text}"
     );
     assert_eq!(plan.warnings.len(), 1);
@@ -147,8 +176,8 @@ fn a_network_is_refused_only_if_this_host_uses_it() {
             "policy",
         ),
         (
-            "driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.1}",
-            "ports",
+            "driver_opts: {com.docker.network.bridge.inhibit_ipv4: 'true'}",
+            "Remove the option",
         ),
     ] {
         let plan = |here| Plan::new(&project("", network), &names(here), &host());
@@ -173,7 +202,7 @@ volumes:
 
 fn placed(services: Option<&str>, profiles: &str) -> Result<Placement, Failure> {
     let choice = services.map(|text| Choice::Only(names(text)));
-    let project = Project::parse(TIED, "shop")?;
+    let project = parse(TIED);
     Placement::new(&project, choice.as_ref(), profiles, |path| {
         path.ends_with("copied")
     })
@@ -238,7 +267,7 @@ fn an_image_is_built_only_where_a_service_needs_it() {
       web: {image: app, build: {additional_contexts: {base: 'service:base'}}}
       worker: {image: app}
       db: {image: postgres}";
-    let project = Project::parse(text, "shop").unwrap();
+    let project = parse(text);
     for (excluded, skipped) in [("base web db", 0), ("web worker", 1), ("base web worker", 2)] {
         let text = services_section(&project, excluded);
         assert_eq!(text.matches("build: !reset").count(), skipped, "{text}");
@@ -266,8 +295,7 @@ fn the_line_in_a_linked_env_file_leaves_no_trace() {
 
 /// Writes the file as `setup` does.
 fn write(selection: &Selection) -> Result<Files, Failure> {
-    let is_version_1 = false;
-    let files = Files::find(selection, is_version_1)?;
+    let files = Files::find(selection)?;
     fs::write(&files.target, files.marked("networks: {}\n")).unwrap();
     Ok(files)
 }

@@ -64,7 +64,7 @@ impl Traffic {
     }
 }
 
-/// Removes the tables of [`mesh_ports`], [`dns_redirect`] and [`policy_table`], the chains of [`iptables`] and the zone of [`firewalld`]. The rules of other
+/// Removes the tables of [`mesh_ports`], [`dns_redirect`], [`policy_table`] and [`crate::named_bridge::rules`], the chains of [`iptables`] and the zone of [`firewalld`]. The rules of other
 /// modules, such as [`super::gateway`] and [`super::service`], stay.
 ///
 /// # Errors
@@ -75,5 +75,11 @@ pub async fn clear(ns: &Netns, bridge: &str) -> Result<(), NetError> {
     let zone = firewalld::remove_bridge(ns, bridge).await;
     let policy = policy_table::TABLES.remove(ns).await;
     let dns = dns_redirect::clear(ns).await;
-    mesh_ports.and(policy).and(dns).and(chains).and(zone)
+    let gateways = crate::named_bridge::rules::TABLES.remove(ns).await;
+    mesh_ports
+        .and(gateways)
+        .and(policy)
+        .and(dns)
+        .and(chains)
+        .and(zone)
 }

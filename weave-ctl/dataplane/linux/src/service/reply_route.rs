@@ -15,18 +15,13 @@ use netlink_packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage as Mes
 use rtnetlink::RouteMessageBuilder;
 
 use super::Protocol;
-use crate::firewall::nft;
 use crate::link::Link;
-use crate::own_address::Translation;
 use crate::{NetError, Netlink, bridge, namespaces, underlay};
 
 /// Priority of the rules, just before those of [`crate::routes`]. [`clear`] deletes by priority, so they must differ.
 const PRIORITY: u32 = 0x7764;
 /// Number of the routing table, to which the index of the container's interface is added.
 const FIRST_TABLE: u32 = 0x7764_0000;
-/// Bit of the packet mark that exempts the replies of a port that Docker publishes too. They have the same source.
-const PUBLISHED: u32 = 0x2000_0000;
-const MARKING_TABLE: &str = "weave-replies";
 
 /// Routes the replies of `server` through this host. `port`: host end of the server's interface. Returns `false` if the
 /// container is not found, or if the routes would disturb its other traffic. Idempotent.
@@ -85,29 +80,8 @@ pub async fn ensure(
         rule.header.src_len = if server.is_ipv4() { 32 } else { 128 };
         rule.attributes.push(RuleAttribute::Source(server.ip()));
     }
-    if guest
-        .links()
-        .await?
-        .iter()
-        .filter_map(Translation::at)
-        .any(|exit| exit.own.contains(&server.ip()))
-    {
-        nft::run_script(&owner.ns, marking_table(server.ip())).await?;
-        rule.attributes
-            .extend([RuleAttribute::FwMark(0), RuleAttribute::FwMask(PUBLISHED)]);
-    }
     guest.create(&action, Message::NewRule(rule)).await?;
     Ok(true)
-}
-
-/// Returns the table that sets [`PUBLISHED`] in a container with this [own address](crate::own_address).
-fn marking_table(own: IpAddr) -> String {
-    let ip = nft::family(own.is_ipv6());
-    let deletion = nft::delete_table(ip, MARKING_TABLE);
-    format!(
-        "{deletion}table {ip} {MARKING_TABLE} {{\nchain output {{\ntype route hook output priority -150; policy accept;\n\
-         {ip} saddr {own} ct direction reply ct original {ip} daddr != {own} meta mark set meta mark | {PUBLISHED:#x}\n}}\n}}\n"
-    )
 }
 
 /// Returns whether the routing rule would divert no replies that must take another route. It would do so if the interface

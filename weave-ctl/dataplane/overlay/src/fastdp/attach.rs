@@ -57,6 +57,12 @@ pub enum Hook {
     CountIn,
     /// The same for frames out of the container.
     CountOut,
+    /// Docker's bridge for a named network: frames to the host's stack. Always a clsact filter, like the next two.
+    Gate,
+    /// The same bridge: frames from the host's stack.
+    FromGateway,
+    /// Link to that bridge: frames from the weave bridge.
+    ToGateway,
     /// Underlay interface.
     Underlay,
     /// Underlay interface that carries ESP: packets that leave.
@@ -103,6 +109,9 @@ impl Hook {
             Self::ToPort => "weave_to_port",
             Self::CountIn => "weave_count_in",
             Self::CountOut => "weave_count_out",
+            Self::Gate => "weave_gate",
+            Self::FromGateway => "weave_from_gw",
+            Self::ToGateway => "weave_to_gw",
             Self::Underlay => "weave_underlay",
             Self::Guard => "weave_guard",
             Self::Esp => "weave_esp",
@@ -123,6 +132,8 @@ impl Hook {
         match self {
             Self::ToPort
             | Self::CountIn
+            | Self::FromGateway
+            | Self::ToGateway
             | Self::Guard
             | Self::VxlanOut
             | Self::SleeveOut

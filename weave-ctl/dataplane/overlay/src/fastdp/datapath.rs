@@ -1,6 +1,7 @@
 //! Fast path of this host: attached BPF programs and their maps.
 
 mod backend;
+mod gateways;
 mod listeners;
 mod ports;
 mod underlays;

@@ -12,7 +12,7 @@ use aya::{Ebpf, EbpfError, EbpfLoader};
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use weave_common::allowed::{self, MAX_PREFIXES};
 use weave_common::multicast::{Listener, MAX_LISTENERS};
-use weave_common::networks::{MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
+use weave_common::networks::{Gateway, MAX_GATEWAYS, MAX_MEMBERS, MAX_SUBNETS, Member, NetworkId};
 use weave_common::{
     Config, Counters, EVENT_RING_SIZE, FloodHops, Ipv6, MAP_VERSION, MAX_PEERS, MAX_SOURCES, MacEntry,
     MacKey, NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
@@ -107,7 +107,7 @@ impl MapLayout {
 /// Entries of `MACS` and `OWNERS` for each container. Those of an ended one stay for a while, and IPv6 needs its own.
 const ENTRIES_PER_CONTAINER: u32 = 2;
 
-const MAPS: [MapLayout; 21] = [
+const MAPS: [MapLayout; 22] = [
     MapLayout::of::<u32, u64>("GENERATION", 1),
     MapLayout::of::<u32, u64>("LEASE", 1),
     MapLayout::of::<u32, Config>("CONFIG", 1),
@@ -122,6 +122,7 @@ const MAPS: [MapLayout; 21] = [
     MapLayout::of::<u32, u32>("LIMITED", MAX_SOURCES),
     MapLayout::of::<Key<Ipv6>, NetworkId>("SUBNETS", MAX_SUBNETS),
     MapLayout::of::<Member, u32>("MEMBERS", MAX_MEMBERS),
+    MapLayout::of::<NetworkId, Gateway>("GATEWAYS", MAX_GATEWAYS),
     MapLayout::of::<Key<allowed::Key>, allowed::Entry>("ALLOWED", MAX_PREFIXES),
     MapLayout::of::<u32, Refusal>("UNALLOWED", MAX_PEERS),
     MapLayout::for_containers::<Ipv6, Owner>("OWNERS"),

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use aya::maps::{Array, Map, MapData, MapError, PerCpuArray, PerCpuValues, RingBuf};
 use weave_common::allowed::{self, MAX_PREFIXES};
 use weave_common::multicast::Listener;
-use weave_common::networks::{DEFAULT, Member, NOBODY, NetworkId};
+use weave_common::networks::{DEFAULT, Gateway, Member, NOBODY, NetworkId};
 use weave_common::{
     Config, Counters, FloodHops, Ipv6, MAX_LOCAL_IPS, MAX_PEERS, MAX_SOURCES, MacEntry, MacKey,
     NeighbourTraffic, NextHop, Owner, Refusal, Sender, Source,
@@ -46,6 +46,7 @@ pub struct Maps {
     pub(super) limited: Table<u32, u32>,
     subnets: Trie<Ipv6, NetworkId>,
     members: Table<Member, u32>,
+    pub(super) gateways: Table<NetworkId, Gateway>,
     allowed: Trie<allowed::Key, allowed::Entry>,
     /// Number of checks for repairs since `allowed` was last read.
     skipped_checks: usize,
@@ -138,6 +139,7 @@ impl Maps {
             limited: Table::open(bpf_dir, "LIMITED")?,
             subnets,
             members: Table::open(bpf_dir, "MEMBERS")?,
+            gateways: Table::open(bpf_dir, "GATEWAYS")?,
             allowed,
             skipped_checks: 0,
             unallowed: Hash::open(bpf_dir, "UNALLOWED")?,
@@ -370,7 +372,7 @@ impl Maps {
 
     /// Repairs entries that another process has changed, deleted or added. Returns the number of repaired
     /// entries by map.
-    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 12], MapsError> {
+    pub(crate) fn repair(&mut self) -> Result<[(&'static str, usize); 13], MapsError> {
         self.change(|maps| {
             if let Some(config) = maps.written_config
                 && maps.is_config_changed()?
@@ -388,6 +390,7 @@ impl Maps {
                 ("LIMITED", maps.limited.take_repaired()?),
                 ("SUBNETS", usize::from(maps.subnets.repair()?)),
                 ("MEMBERS", maps.members.take_repaired()?),
+                ("GATEWAYS", maps.gateways.take_repaired()?),
                 ("ALLOWED", usize::from(maps.repair_allowed()?)),
                 ("MACS", maps.repair_macs()?),
             ])

@@ -5,9 +5,9 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
-use weave_common::networks::{DEFAULT, INTERNAL, NOBODY, NetworkId};
+use weave_common::networks::{DEFAULT, GATEWAY, INTERNAL, NOBODY, NetworkId};
 use weave_common::{Config, Ipv6, host_ip, ip_addr};
-use weave_types::address::Cidr;
+use weave_types::address::{Address, Cidr};
 use weave_types::network::{Entry, Holder, Network, Networks, State};
 
 use super::attach::{Hook, link_pin};
@@ -20,7 +20,9 @@ const MAPPED_BITS: u32 = 96;
 /// Network of each prefix, which is an address and a length in bits.
 pub type Subnets = BTreeMap<(Ipv6, u32), NetworkId>;
 
-fn id(entry: &Entry) -> NetworkId {
+/// Returns the ID by which the BPF programs know a network.
+#[must_use]
+pub fn id(entry: &Entry) -> NetworkId {
     let first = entry.network.subnet.addr;
     if entry.state == State::Blocked {
         NOBODY
@@ -31,11 +33,26 @@ fn id(entry: &Entry) -> NetworkId {
     }
 }
 
+/// Returns the MAC address of a network's gateway.
+#[must_use]
+pub fn gateway_mac(entry: &Entry) -> [u8; 6] {
+    weave_common::networks::gateway_mac(entry.network.subnet.addr)
+}
+
 /// Returns the prefixes of the named networks, and those of the allocation range `range` for the default network. Without
 /// named networks the result is empty.
 #[must_use]
 pub fn subnets(networks: &Networks, range: Option<Cidr>) -> Subnets {
     let mut all = Vec::from_iter(networks.in_force().map(|entry| (entry.network.subnet, id(entry))));
+    for entry in networks.in_force().filter(|entry| entry.state != State::Blocked) {
+        if let Some(gateway) = entry.network.gateway_address() {
+            let address = Cidr {
+                prefix_len: 32,
+                ..gateway
+            };
+            all.push((address, id(entry) | GATEWAY));
+        }
+    }
     if !all.is_empty() {
         all.extend(range.map(|range| (range.network(), DEFAULT)));
     }
@@ -62,9 +79,27 @@ pub fn memberships(networks: &Networks, addresses: &[IpAddr]) -> BTreeSet<Networ
     listed
 }
 
+fn is_gateway(value: NetworkId) -> bool {
+    value != NOBODY && value & GATEWAY != 0
+}
+
+fn gateway_of(subnets: &Subnets, network: NetworkId) -> Option<Address> {
+    let own = subnets
+        .iter()
+        .filter(|(_, value)| is_gateway(**value) && **value == network | GATEWAY);
+
+    own.map(|((address, _), _)| ip_addr(*address))
+        .find_map(|address| match address {
+            IpAddr::V4(address) => Some(address.into()),
+            IpAddr::V6(_) => None,
+        })
+}
+
 /// Reads the named networks back from the result of [`subnets`]. Each is named after its first address.
 pub fn entries(subnets: &Subnets) -> impl Iterator<Item = Entry> {
-    let named = subnets.iter().filter(|(_, id)| **id != DEFAULT);
+    let named = subnets
+        .iter()
+        .filter(|(_, id)| **id != DEFAULT && !is_gateway(**id));
     named.filter_map(|((first, bits), id)| {
         let IpAddr::V4(first) = ip_addr(*first) else {
             return None;
@@ -76,6 +111,7 @@ pub fn entries(subnets: &Subnets) -> impl Iterator<Item = Entry> {
                 prefix_len: bits.checked_sub(MAPPED_BITS)?.try_into().ok()?,
             },
             internal: id & INTERNAL != 0,
+            gateway: gateway_of(subnets, *id),
         };
         Some(Entry {
             network,

@@ -18,6 +18,8 @@ const PLAIN: &str = "10.32.0.1";
 const SHOP: &str = "10.40.0.1";
 const INTERNAL: &str = "10.40.4.1";
 const BLOCKED: &str = "10.40.8.1";
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 40, 0, 254);
+const GATEWAY_MAC: [u8; 6] = [0x02, 0x77, 10, 40, 0, 0];
 
 impl Fixture {
     /// Creates the networks, and gives a port these addresses.
@@ -27,6 +29,7 @@ impl Fixture {
                 name: name.parse().unwrap(),
                 subnet: subnet.parse().unwrap(),
                 internal: name == "internal",
+                gateway: (name == "shop").then(|| GATEWAY.into()),
             },
             state,
             created: 0,
@@ -163,5 +166,38 @@ fn reports_reach_only_the_daemon_and_foreign_addresses_are_not_learnt() {
             &ipv6_with("fd00::8:1", 58, &icmpv6(136, target, LOCAL_MAC)),
         );
         assert_eq!(owners.entries().unwrap().len(), learnt, "{target}");
+    }
+}
+
+/// Returns the frame with another source MAC address.
+fn from_mac(mac: [u8; 6], mut frame: Vec<u8>) -> Vec<u8> {
+    frame[6..12].copy_from_slice(&mac);
+    frame
+}
+
+#[test]
+#[ignore = "needs root"]
+fn no_container_and_no_peer_passes_for_the_gateway() {
+    let mut fixture = on_one_cpu("networks-gateway");
+    fixture.set_local_mac(REMOTE_MAC, VETH);
+    fixture.join(LO, &[SHOP]);
+    fixture.join(VETH, &[SHOP]);
+
+    let honest = packet(SHOP, "10.40.0.2");
+    let with_address = packet(&GATEWAY.to_string(), "10.40.0.2");
+    let cases = [
+        (honest.clone(), true),
+        (with_address.clone(), false),
+        (from_mac(GATEWAY_MAC, honest), false),
+        (from_mac(GATEWAY_MAC, with_address), false),
+    ];
+
+    for (number, (frame, passes)) in cases.into_iter().enumerate() {
+        let from_peer = vxlan(THEIR_IP, OUR_IP, OUR_ID, THEIR_ID, 64, &frame);
+
+        for (program, frame) in [("weave_port", frame), ("weave_underlay", from_peer)] {
+            let arrives = fixture.tc(program, &frame).0 == REDIRECT;
+            assert_eq!(arrives, passes, "{program}, frame {number}");
+        }
     }
 }

@@ -112,7 +112,6 @@ impl Guards {
                 interfaces: open,
                 is_sandbox,
                 limits_lookups: world.limits_lookups(ifindex),
-                closes_gateways: world.restricts_egress(ifindex),
             };
             wanted.insert(nsid, Some(Entry { port: ifindex, guard }));
         }

@@ -1,5 +1,7 @@
 //! Named networks (docs/reference/networks.md).
 
+use std::net::Ipv4Addr;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weave_types::address::Cidr;
@@ -25,8 +27,11 @@ pub struct CreateNetwork {
     pub subnet: Option<Cidr>,
     /// Whether the network has no exit. By default, as the existing network, or else false.
     pub internal: Option<bool>,
+    /// Address of the gateway. By default, that of the existing network, or else the first of the subnet.
+    #[schema(value_type = Option<String>)]
+    pub gateway: Option<Ipv4Addr>,
 }
-operation!(CreateNetwork => NetworkInfo, Route::post("/v1/networks/create", Access::Operator));
+operation!(CreateNetwork => CreatedNetwork, Route::post("/v1/networks/create", Access::Operator));
 
 /// Removes a network from all hosts. Fails while any host has a Docker network or an address on it.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
@@ -36,6 +41,15 @@ pub struct RemoveNetwork {
     pub name: NetworkName,
 }
 operation!(RemoveNetwork => Done, Route::post("/v1/networks/remove", Access::Operator));
+
+/// Undoes this host's creation of a network. The network stays while anything else uses it, on any host.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ReleaseNetwork {
+    #[schema(value_type = String, examples("shop"))]
+    pub name: NetworkName,
+}
+operation!(ReleaseNetwork => Done, Route::post("/v1/networks/release", Access::Operator));
 
 /// Networks of the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
@@ -47,6 +61,19 @@ pub struct NetworkList {
     pub networks: Vec<NetworkInfo>,
 }
 
+/// Network, with the settings that Docker's bridge for it needs on this host.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct CreatedNetwork {
+    #[serde(flatten)]
+    pub network: NetworkInfo,
+    /// IPv6 subnet that the IPv4 subnet implies; null if it has none.
+    pub ipv6_subnet: Option<String>,
+    /// Largest packet that reaches other hosts in one piece, in bytes.
+    pub mtu: u32,
+    /// Name of the weave bridge.
+    pub weave_bridge: String,
+}
+
 /// Named network, or the default network.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct NetworkInfo {
@@ -54,6 +81,9 @@ pub struct NetworkInfo {
     /// IPv4 subnet; null for the default network if allocation is disabled.
     #[schema(value_type = Option<String>)]
     pub subnet: Option<Cidr>,
+    /// Address of the gateway; null for the default network, and for one that began as Weave Net's.
+    #[schema(value_type = Option<String>)]
+    pub gateway: Option<Ipv4Addr>,
     /// Whether the network has no exit.
     pub internal: bool,
     pub state: NetworkState,
@@ -90,6 +120,7 @@ impl NetworkInfo {
         Self {
             name: DEFAULT.to_owned(),
             subnet,
+            gateway: None,
             internal: false,
             state: NetworkState::Active,
             hosts: Vec::new(),
@@ -102,6 +133,7 @@ impl From<&Entry> for NetworkInfo {
         Self {
             name: entry.network.name.to_string(),
             subnet: Some(entry.network.subnet),
+            gateway: entry.network.gateway.map(Ipv4Addr::from),
             internal: entry.network.internal,
             state: entry.state.into(),
             hosts: entry.users.iter().map(NetworkHost::from).collect(),

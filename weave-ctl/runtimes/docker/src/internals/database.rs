@@ -2,10 +2,11 @@
 //!
 //! Docker calls a network namespace a *sandbox*. In this file, that word has nothing to do with the label `weave.egress`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use memchr::memmem;
@@ -13,8 +14,8 @@ use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use weave_endpoints::PendingInterface;
 use weave_linux::identity::Identity;
-use weave_linux::{parse_mac, plugin_pair};
-use weave_types::address::network;
+use weave_linux::{Mac, parse_mac, plugin_pair};
+use weave_types::address::{Cidr, network};
 
 use crate::{DockerContainer, availability, client};
 
@@ -23,7 +24,10 @@ const DATABASE: &str = "network/files/local-kv.db";
 /// Number of bytes of the database that are searched.
 const MAX_DATABASE: u64 = 64 << 20;
 /// Number of times that the database is read. A concurrent write can move an entry behind the reader.
-const ATTEMPTS: usize = 3;
+pub(super) const ATTEMPTS: usize = 3;
+
+/// Age up to which a database is taken to be in use without asking the engine.
+const RECENT: Duration = Duration::from_secs(10);
 
 /// Relevant part of the response to `GET /info`.
 #[derive(Deserialize)]
@@ -40,6 +44,99 @@ struct SavedInterface {
     mac: String,
     addr: String,
     addrv6: String,
+}
+
+/// Endpoint in the engine's database.
+#[derive(Deserialize)]
+struct SavedEndpoint {
+    ep_iface: SavedInterface,
+    /// Full ID of its sandbox.
+    sandbox: String,
+}
+
+/// Returns the engine's data directory: the one among `known` whose database was written last, or else what the engine says.
+pub(crate) async fn current_data_root(known: BTreeSet<PathBuf>, docker: &str) -> Result<PathBuf> {
+    let with_write_time = |root: PathBuf| Some((root.join(DATABASE).metadata().ok()?.modified().ok()?, root));
+    let latest = known.into_iter().filter_map(with_write_time).max();
+
+    // A database that has not been written for a while may have been left behind by a move of the directory.
+    match latest {
+        Some((time, root))
+            if !time.elapsed().is_ok_and(|age| age > RECENT) || !availability::is_serving() =>
+        {
+            Ok(root)
+        }
+        _ => {
+            let info: Info = availability::during_call(client::get(docker, "/info")).await?;
+            Ok(info.docker_root_dir)
+        }
+    }
+}
+
+/// Describes the container with this ID, whose namespace is at `netns_path`, without its image.
+pub(crate) async fn container_in(root: PathBuf, id: String, netns_path: String) -> Result<DockerContainer> {
+    let directory = root.join("containers").join(id);
+    let container = spawn_blocking(move || super::description(&directory)).await?;
+    let container = container.context("cannot read Docker's description of the container")?;
+
+    Ok(DockerContainer {
+        netns_path,
+        ..container
+    })
+}
+
+/// Describes the container whose endpoint has these addresses; `None` until the engine has saved that endpoint with a sandbox.
+pub(crate) async fn container_with(
+    root: PathBuf,
+    address: Cidr,
+    mac: Mac,
+) -> Result<Option<DockerContainer>> {
+    let path = root.clone();
+    let found = spawn_blocking(move || owner_of_endpoint(&database(&path)?, address, mac)).await?;
+
+    match found {
+        Some((id, netns_path)) => container_in(root, id, netns_path).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// Returns the ID of the container with this endpoint, and the path of its namespace.
+fn owner_of_endpoint(database: &[u8], address: Cidr, mac: Mac) -> Option<(String, String)> {
+    let has_addresses = |saved: &SavedInterface| {
+        network(&saved.addr) == Some(address.into()) && parse_mac(&saved.mac) == Some(mac)
+    };
+    let mut matching = endpoints(database);
+    matching.retain(|endpoint| has_addresses(&endpoint.ep_iface));
+
+    // If the user has chosen both addresses, the database may still have copies of earlier runs.
+    let sandboxes: BTreeSet<String> = matching.into_iter().map(|endpoint| endpoint.sandbox).collect();
+    let [sandbox] = <[String; 1]>::try_from(Vec::from_iter(sandboxes)).ok()?;
+
+    let path = super::starting::namespace_path(&sandbox);
+    Some((owner(database, &path)?.to_owned(), path))
+}
+
+/// Returns the IDs of the containers in the database below `root`, by the file names of their namespaces.
+pub(super) fn sandbox_owners(root: &Path) -> Option<BTreeMap<String, String>> {
+    const BEGINNING: &str = r#"{"ID":""#;
+
+    let database = database(root)?;
+    let entry_at = |start: usize| {
+        let (key, rest) = split_digits(database.get(start + BEGINNING.len()..)?, 12)?;
+        let (_, rest) = split_digits(rest, 52)?;
+        let (id, _) = split_digits(rest.strip_prefix(br#"","Cid":""#)?, 64)?;
+
+        Some((
+            String::from_utf8_lossy(key).into_owned(),
+            String::from_utf8_lossy(id).into_owned(),
+        ))
+    };
+
+    Some(
+        memmem::find_iter(&database, BEGINNING)
+            .filter_map(entry_at)
+            .collect(),
+    )
 }
 
 /// Returns the interfaces that Docker has made for a starting container, besides the one behind `port`.
@@ -108,22 +205,25 @@ fn database(root: &Path) -> Option<Vec<u8>> {
     Some(database)
 }
 
-/// Returns the other interfaces in the sandbox of the one with the name `own`.
-fn interfaces_beside(database: &[u8], own: &str) -> Option<Vec<PendingInterface>> {
-    #[derive(Deserialize)]
-    struct Endpoint {
-        ep_iface: SavedInterface,
-        sandbox: String,
-    }
+/// Returns the endpoints that have a sandbox, including outdated copies.
+fn endpoints(database: &[u8]) -> Vec<SavedEndpoint> {
     let mut all = Vec::new();
+
     for start in memmem::find_iter(database, r#""ep_iface":{"#) {
         // The keys of an entry are sorted, so the rest of it is an object with both fields.
-        let rest = b"{".chain(database.get(start..)?);
-        all.extend(Endpoint::deserialize(&mut serde_json::Deserializer::from_reader(
-            rest,
-        )));
+        let rest = b"{".chain(database.get(start..).unwrap_or_default());
+        all.extend(SavedEndpoint::deserialize(
+            &mut serde_json::Deserializer::from_reader(rest),
+        ));
     }
+
     all.retain(|endpoint| !endpoint.sandbox.is_empty());
+    all
+}
+
+/// Returns the other interfaces in the sandbox of the one with the name `own`.
+fn interfaces_beside(database: &[u8], own: &str) -> Option<Vec<PendingInterface>> {
+    let all = endpoints(database);
     let sandbox = all
         .iter()
         .find(|endpoint| endpoint.ep_iface.src_name == own)?
@@ -132,7 +232,7 @@ fn interfaces_beside(database: &[u8], own: &str) -> Option<Vec<PendingInterface>
     let others = all
         .into_iter()
         .filter(|endpoint| endpoint.sandbox == sandbox && endpoint.ep_iface.src_name != own);
-    let pending = others.filter_map(|Endpoint { ep_iface: saved, .. }| {
+    let pending = others.filter_map(|SavedEndpoint { ep_iface: saved, .. }| {
         let addresses = [&saved.addr, &saved.addrv6]
             .into_iter()
             .filter_map(|text| Some(network(text)?.ip()));

@@ -2,7 +2,7 @@
 //! container, so it is the one that cannot be inspected.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt as _};
 use tokio::time::timeout;
@@ -13,6 +13,30 @@ use crate::{DockerContainer, lookup};
 const SILENCE: Duration = Duration::from_millis(100);
 /// Number of containers that are inspected at the same time.
 const MAX_CONCURRENT: usize = 16;
+
+/// Returns those of these containers that Docker is starting. If in doubt, a container counts.
+pub(crate) async fn locked_among(docker: &str, mut ids: BTreeSet<String>) -> BTreeSet<String> {
+    // This request takes as long as an overloaded engine needs for any.
+    let began = Instant::now();
+    let _ = lookup::list(docker, lookup::Selection::Running).await;
+    let patience = SILENCE * 3 + began.elapsed() * 10;
+
+    let probe = |id: String| async move {
+        let is_answered = timeout(patience, lookup::container_state(docker, &id))
+            .await
+            .is_ok();
+        is_answered.then_some(id)
+    };
+    let answers = stream::iter(ids.clone())
+        .map(probe)
+        .buffer_unordered(MAX_CONCURRENT);
+
+    for id in answers.collect::<Vec<_>>().await.into_iter().flatten() {
+        ids.remove(&id);
+    }
+
+    ids
+}
 
 /// Returns the only container that is being started, if it has one of these names.
 pub(crate) async fn locked_container(docker: &str, names: &BTreeSet<String>) -> Option<DockerContainer> {

@@ -5,6 +5,7 @@
 
 mod database;
 mod locks;
+pub(crate) mod starting;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,8 +18,10 @@ use weave_linux::file_lease::FileLease;
 use weave_linux::omissions::Function;
 use weave_types::file::read_json;
 
-pub(crate) use self::database::{container, other_interfaces};
-pub(crate) use self::locks::locked_container;
+pub(crate) use self::database::{
+    container, container_in, container_with, current_data_root, other_interfaces,
+};
+pub(crate) use self::locks::{locked_among, locked_container};
 use crate::DockerContainer;
 
 /// Files of the engine in the directory of a container.

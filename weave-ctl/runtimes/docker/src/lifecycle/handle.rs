@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{mpsc, oneshot};
-use weave_containers::{Admission, Answer, CallId, ContainerId, EndpointId, Event, JoinRequest, Refusal};
+use weave_containers::{
+    AddressRequest, Admission, Answer, CallId, ContainerId, EndpointId, Event, JoinRequest, Refusal,
+};
 
 use crate::proxy::Failure;
 
@@ -85,7 +87,20 @@ impl LifecycleHandle {
 
     /// Handles Docker's call `Join`. Returns `None` if the daemon is ending.
     pub(crate) async fn join(&self, request: JoinRequest) -> Option<Result<Admission, Refusal>> {
-        let (_, answer) = self.call(|call| Event::Join { call, request });
+        self.admission(|call| Event::Join { call, request }).await
+    }
+
+    /// Handles Docker's call `RequestAddress` on a named network. Returns `None` if the daemon is ending.
+    pub(crate) async fn request_address(
+        &self,
+        request: AddressRequest,
+    ) -> Option<Result<Admission, Refusal>> {
+        self.admission(|call| Event::RequestAddress { call, request })
+            .await
+    }
+
+    async fn admission(&self, event_for: impl FnOnce(CallId) -> Event) -> Option<Result<Admission, Refusal>> {
+        let (_, answer) = self.call(event_for);
 
         match answer.await {
             Ok(Answer::Join(result)) => Some(result),

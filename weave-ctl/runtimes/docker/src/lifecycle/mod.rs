@@ -4,6 +4,7 @@
 //! [`LifecycleHandle`]. Each step of a start (`start`) or of an update (`update`) runs in a task of its own, so a slow
 //! container delays no other.
 
+mod adoption;
 mod follow;
 mod handle;
 mod start;
@@ -14,6 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use anyhow::Context as _;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use weave_api_types::Notice;
@@ -22,10 +24,13 @@ use weave_containers::{
     RuleProblem, SavedContainer, StartOutcome, StartStep, TrackerConfig, UpdateOutcome, UpdateStep,
 };
 use weave_endpoints::Endpoints;
+use weave_linux::link::Link;
 use weave_linux::ticks;
 use weave_names::entry::Readiness;
 use weave_node::Input;
+use weave_policy::world::World;
 use weave_types::Now;
+use weave_types::address::Cidr;
 
 pub(crate) use self::follow::Follower;
 pub(crate) use self::handle::{Inbox, LifecycleHandle, Message, PendingStart};
@@ -49,8 +54,6 @@ pub(crate) struct DockerHost {
     pub(crate) dns: ContainerDns,
     /// Address of the engine; empty if the daemon follows none.
     pub(crate) docker: String,
-    /// Name of Docker's default bridge.
-    pub(crate) docker_bridge: String,
     proxy: ProxyOptions,
     inspections: Semaphore,
     /// Ends the pause before the next connection to the engine.
@@ -64,11 +67,29 @@ impl DockerHost {
             networks: Arc::new(Networks::load(settings.paths.data_dir.join(FILE_NAME))),
             dns,
             docker: settings.api.clone(),
-            docker_bridge: settings.bridge.clone(),
             proxy: settings.proxy.clone(),
             inspections: Semaphore::new(MAX_INSPECTIONS),
             connect_now: Notify::new(),
         }
+    }
+
+    /// Returns the policy in force; `None` until the daemon knows it.
+    fn policy(&self) -> Option<Arc<World>> {
+        self.endpoints.control().host.policy().enforced().borrow().clone()
+    }
+
+    /// Makes Docker's bridge the gateway of the named network with this address, and returns the bridge.
+    async fn open_gateway(&self, address: Cidr) -> anyhow::Result<Link> {
+        let control = self.endpoints.control();
+        let networks = control.node.networks();
+
+        let network = networks.at(address.ip()).map(|entry| &entry.network);
+        let gateway = network.and_then(|network| network.gateway_address());
+
+        Ok(control
+            .host
+            .open_gateway(gateway.context("it has no gateway")?)
+            .await?)
     }
 
     /// Returns whether network policy has, or may have, any rule on this host.
@@ -229,7 +250,14 @@ impl Lifecycle {
     async fn perform(&mut self, action: Action) {
         let node = &self.host.endpoints.control().node;
 
+        tracing::trace!(?action, "life cycle of a container");
+
         match action {
+            Action::BeginAdoption(request) => {
+                let endpoint = request.endpoint.clone();
+                let job = StartJob::of_address_request(Arc::clone(&self.host), request);
+                self.starts.insert(endpoint, Job::new(job));
+            }
             Action::BeginStart(request) => {
                 let job = StartJob::of_join(Arc::clone(&self.host), &request);
                 self.starts.insert(request.endpoint, Job::new(job));

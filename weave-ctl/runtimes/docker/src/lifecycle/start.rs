@@ -8,17 +8,17 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use tokio::time::{sleep, timeout};
 use weave_containers::{
-    ContainerId, EndpointId, JoinRequest, JoiningContainer, Restriction, SavedContainer, StartOutcome,
-    StartStep,
+    AddressRequest, ContainerId, EndpointId, JoinRequest, JoiningContainer, Restriction, SavedContainer,
+    StartOutcome, StartStep,
 };
 use weave_linux::container_guard::{self, Guard};
 use weave_linux::link::Link;
 use weave_linux::netns::HOST_ROOT;
 use weave_linux::{NetError, Netlink, Netns, namespaces, plugin_pair, routes};
 use weave_names::containers::Asker;
-use weave_policy::world::World;
 
 use super::DockerHost;
+use super::adoption::{Adoption, starting_key};
 use crate::internals::{self, StartDelay};
 use crate::plugin::container_dns::RESOLVER;
 use crate::plugin::finishing::{self, Occasion};
@@ -47,6 +47,8 @@ pub(super) struct StartJob {
     /// Indices of Docker's interfaces that were filtered on the host. They keep them in the container.
     filtered: BTreeSet<u32>,
     has_guard: bool,
+    /// `None` unless the network is a named one.
+    adoption: Option<Adoption>,
 }
 
 impl StartJob {
@@ -62,6 +64,7 @@ impl StartJob {
             delay: None,
             filtered: BTreeSet::new(),
             has_guard: false,
+            adoption: None,
         }
     }
 
@@ -70,6 +73,17 @@ impl StartJob {
             namespace_path: request.namespace_path.clone(),
             network: host.networks.get(&request.network_id).unwrap_or_default(),
             ..Self::new(host, request.endpoint.clone())
+        }
+    }
+
+    pub(super) fn of_address_request(host: Arc<DockerHost>, request: AddressRequest) -> Self {
+        let endpoint = request.endpoint.clone();
+
+        Self {
+            // Any request on this network may have given the container a guard.
+            has_guard: host.may_have_rules(),
+            adoption: Some(Adoption::new(Arc::clone(&host), request)),
+            ..Self::new(host, endpoint)
         }
     }
 
@@ -96,9 +110,31 @@ impl StartJob {
             StartStep::WaitForInterfaces => timeout(POLL_TIMEOUT, self.wait_for_interfaces()).await??,
             StartStep::AdmitOtherInterfaces => self.admit_others().await?,
             StartStep::Configure => self.configure().await?,
+
+            StartStep::OpenGateway => self.adoption()?.open_gateway().await?,
+            StartStep::FindStarting { data_roots } => {
+                return Ok(StartOutcome::Starting(
+                    self.adoption()?.find_starting(data_roots).await?,
+                ));
+            }
+            StartStep::FindHidden { is_api_serving } => {
+                return Ok(StartOutcome::Hidden(
+                    self.adoption()?.find_hidden(is_api_serving).await?,
+                ));
+            }
+            StartStep::GuardStarting => self.adoption()?.guard_starting().await?,
+            StartStep::ServeStarting => self.adoption()?.serve_starting().await,
+            StartStep::ClaimVeth => self.adoption()?.claim_veth().await?,
+            StartStep::FindOwner => return self.find_owner().await,
+            StartStep::Adopt { saved } => self.adopt(saved).await?,
+            StartStep::Announce => self.announce().await?,
         }
 
         Ok(StartOutcome::Done)
+    }
+
+    fn adoption(&mut self) -> Result<&mut Adoption> {
+        self.adoption.as_mut().context("the network is not a named one")
     }
 
     fn netlink(&self) -> &Netlink {
@@ -107,17 +143,6 @@ impl StartJob {
 
     async fn link(&self) -> Result<Link, NetError> {
         self.netlink().link(&self.port).await
-    }
-
-    fn policy(&self) -> Option<Arc<World>> {
-        self.host
-            .endpoints
-            .control()
-            .host
-            .policy()
-            .enforced()
-            .borrow()
-            .clone()
     }
 
     fn is_sandbox(&self) -> bool {
@@ -129,7 +154,11 @@ impl StartJob {
     async fn is_restricted(&self) -> Result<bool> {
         let ifindex = self.link().await?.index;
 
-        Ok(self.is_sandbox() || self.policy().is_some_and(|world| world.restricts_port(ifindex)))
+        Ok(self.is_sandbox()
+            || self
+                .host
+                .policy()
+                .is_some_and(|world| world.restricts_port(ifindex)))
     }
 
     fn mounted_namespace(&self) -> Option<Netns> {
@@ -162,15 +191,15 @@ impl StartJob {
         let may_be_restricted = container.is_sandbox() || self.host.may_have_rules();
         let has_namespace = may_be_restricted && !self.namespaces().await.is_empty();
 
-        Ok(StartOutcome::Identified(JoiningContainer {
-            id: ContainerId::new(&container.id),
-            directory: internals::directory(&container),
-            labels: container.labels.clone(),
-            is_sandbox: container.is_sandbox(),
-            has_rate: container.has_rate(),
-            is_running: container.open(&container.name).is_ok(),
-            has_namespace,
-        }))
+        Ok(identified(&container, has_namespace))
+    }
+
+    async fn find_owner(&mut self) -> Result<StartOutcome> {
+        let container = Arc::new(self.adoption()?.find_owner().await?);
+        self.namespace_path.clone_from(&container.netns_path);
+        self.container = Some(Arc::clone(&container));
+
+        Ok(identified(&container, self.mounted_namespace().is_some()))
     }
 
     async fn list_stopped(&self) -> Result<StartOutcome> {
@@ -181,7 +210,8 @@ impl StartJob {
         ))
     }
 
-    async fn label(&self, saved: Option<SavedContainer>) -> Result<StartOutcome> {
+    /// Describes the container for its port. Without `saved`, the image comes from the API.
+    async fn describe(&self, saved: Option<SavedContainer>) -> Result<weave_endpoints::Container> {
         let mut found = self
             .container
             .as_deref()
@@ -192,12 +222,32 @@ impl StartJob {
             None => found = availability::during_call(lookup::with_image(&self.host.docker, found)).await?,
         }
 
-        let mut container = weave_endpoints::Container {
-            name: found.name.clone(),
-            limits: found.bandwidth()?,
-            ..Default::default()
-        };
-        found.label(&mut container)?;
+        Ok(found.for_port()?)
+    }
+
+    async fn adopt(&mut self, saved: Option<SavedContainer>) -> Result<()> {
+        let container = self.describe(saved).await?;
+
+        // Docker 28 has written the hosts file by now, and starts the first process right after the adoption.
+        let address = self.adoption()?.address();
+        if let Some(owner) = &self.container {
+            finishing::correct_hosts_early(owner, address.ip());
+        }
+
+        self.adoption()?.adopt(container).await
+    }
+
+    async fn announce(&self) -> Result<()> {
+        let ns = self
+            .mounted_namespace()
+            .context("the network namespace is not visible")?;
+        let ipv6 = self.host.endpoints.settings().ipv6;
+
+        Ok(plugin_pair::set_up(&ns, &self.link().await?, ipv6).await?)
+    }
+
+    async fn label(&self, saved: Option<SavedContainer>) -> Result<StartOutcome> {
+        let container = self.describe(saved).await?;
         self.host
             .endpoints
             .lock(&self.port)
@@ -220,12 +270,11 @@ impl StartJob {
         ensure!(!namespaces.is_empty(), "no process of the container is visible");
 
         let ifindex = self.link().await?.index;
-        let world = self.policy().unwrap_or_default();
+        let world = self.host.policy().unwrap_or_default();
         let is_sandbox = self.is_sandbox();
         let guard = Guard {
             interfaces: self.filtered.clone(),
             is_sandbox,
-            closes_gateways: is_sandbox || world.restricts_egress(ifindex),
             limits_lookups: is_sandbox || world.limits_lookups(ifindex),
         };
 
@@ -293,12 +342,20 @@ impl StartJob {
 
         let served = self.host.dns.serve(self.endpoint.as_str(), ns, client).await;
         RESOLVER.record(&self.port, served);
+
+        if let Some(container) = &self.container {
+            self.host.dns.leave(&starting_key(&container.id)).await;
+        }
     }
 
     async fn wait_for_interfaces(&self) -> Result<()> {
         // The port gets its carrier when Docker sets the other end up.
         while !self.link().await?.running {
             sleep(POLL_INTERVAL).await;
+        }
+
+        if self.adoption.is_some() {
+            return Ok(());
         }
 
         let ns = self
@@ -339,16 +396,17 @@ impl StartJob {
             .context("the network namespace is not visible")?;
         let container = self.container.clone().unwrap_or_default();
 
-        let is_starting = self.container.is_some() && !container.running;
-        let occasion = if is_starting {
-            Occasion::Start
-        } else {
-            Occasion::Connect
-        };
-
-        let networks = std::slice::from_ref(&self.network);
-        finishing::complete(&self.host, &ns, &container, networks, occasion).await?;
-
-        Ok(())
+        Ok(finishing::complete(&self.host, &ns, &container, Occasion::Join).await?)
     }
+}
+
+fn identified(container: &DockerContainer, has_namespace: bool) -> StartOutcome {
+    StartOutcome::Identified(JoiningContainer {
+        id: ContainerId::new(&container.id),
+        directory: internals::directory(container),
+        is_sandbox: container.is_sandbox(),
+        has_rate: container.has_rate(),
+        is_running: container.open(&container.name).is_ok(),
+        has_namespace,
+    })
 }

@@ -1,6 +1,6 @@
 //! Executes each [`UpdateStep`]. The tracker chooses the steps and their order.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -9,18 +9,23 @@ use weave_containers::{
     SavedContainer, StopSettings, UpdateOutcome, UpdateStep,
 };
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted, qualify};
-use weave_linux::container::{Container, may_configure_network, may_use_raw_sockets};
+use weave_linux::container::{Container, may_use_raw_sockets};
 use weave_linux::container_guard::{self, Guard};
+use weave_linux::named_bridge::veth;
 use weave_linux::omissions::Function;
 use weave_linux::{NetError, plugin_pair};
 use weave_names::containers::{self, Asker};
 use weave_node::{ContainerLife, RequestError};
+use weave_types::address::Cidr;
 
+use super::adoption::{self, starting_key};
 use super::{DockerHost, read_running};
 use crate::inspect::{DockerContainer, NetworkEndpoint};
 use crate::lookup::{self, ContainerState};
 use crate::plugin::container_dns::RESOLVER;
-use crate::plugin::{finishing, gateway_bridge};
+use crate::plugin::finishing::{self, Occasion};
+use crate::plugin::gateway_bridge;
+use crate::plugin::options::Known;
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
 use crate::{image, internals};
 
@@ -84,8 +89,8 @@ pub(super) struct UpdateJob {
     found: Option<Arc<DockerContainer>>,
     /// Its network namespace, unless the process has ended.
     opened: Option<Arc<Container>>,
-    /// Its endpoints that have an interface of weave.
-    ours: Vec<EndpointId>,
+    /// IDs of its endpoints that have an interface of weave, or are about to, by the names of their networks.
+    ours: BTreeMap<String, EndpointId>,
 }
 
 impl UpdateJob {
@@ -95,7 +100,7 @@ impl UpdateJob {
             id,
             found: None,
             opened: None,
-            ours: Vec::new(),
+            ours: BTreeMap::new(),
         }
     }
 
@@ -111,7 +116,8 @@ impl UpdateJob {
     async fn try_run(&mut self, step: UpdateStep) -> Result<UpdateOutcome, StepError> {
         match step {
             UpdateStep::Inspect { saved } => return self.inspect(saved).await,
-            UpdateStep::Configure => return self.configure().await,
+            UpdateStep::Configure => self.configure().await?,
+            UpdateStep::Adopt(endpoint) => self.adopt(&endpoint).await?,
             UpdateStep::CheckRun => return self.check_run().await,
             UpdateStep::Report(status) => self.report(status).await?,
             UpdateStep::EndRun => self.end_run().await,
@@ -152,7 +158,29 @@ impl UpdateJob {
     }
 
     fn is_ours(&self, endpoint: &NetworkEndpoint) -> bool {
-        self.ours.iter().any(|ours| ours.as_str() == endpoint.id)
+        self.ours.contains_key(&endpoint.network)
+    }
+
+    fn endpoint(&self, id: &EndpointId) -> Option<&NetworkEndpoint> {
+        let endpoints = &self.found.as_deref()?.endpoints;
+
+        endpoints
+            .iter()
+            .find(|endpoint| self.ours.get(&endpoint.network) == Some(id))
+    }
+
+    /// Returns the address of an endpoint with the prefix length of its subnet, if it is on Docker's bridge for a named network.
+    fn bridge_address(&self, endpoint: &NetworkEndpoint) -> Option<Cidr> {
+        let network = self
+            .host
+            .networks
+            .get(&endpoint.network_id)
+            .filter(Known::is_bridge)?;
+
+        Some(Cidr {
+            addr: endpoint.ipv4_address()?.into(),
+            ..*network.subnets.first()?
+        })
     }
 
     async fn inspect(&mut self, saved: Option<SavedContainer>) -> Result<UpdateOutcome, StepError> {
@@ -173,8 +201,8 @@ impl UpdateJob {
         };
         self.found = Some(Arc::clone(&found));
 
-        let network = match &self.opened {
-            Some(opened) => Some(self.inspect_network(&found, opened).await?),
+        let network = match self.opened.clone() {
+            Some(opened) => Some(self.inspect_network(&found, &opened).await?),
             None => None,
         };
 
@@ -207,32 +235,60 @@ impl UpdateJob {
         lookup::find_at(&self.host.docker, self.id.as_str()).await
     }
 
-    async fn endpoints_with_record(&self, found: &DockerContainer) -> Vec<EndpointId> {
-        let mut ours = Vec::new();
+    async fn endpoints_with_record(&self, found: &DockerContainer) -> BTreeMap<String, EndpointId> {
+        let mut ours = BTreeMap::new();
 
         for endpoint in &found.endpoints {
-            let port = plugin_pair::port(&endpoint.id);
-            if !self
-                .endpoints()
-                .records(|record| record.port == port)
-                .await
-                .is_empty()
-            {
-                ours.push(EndpointId::new(&endpoint.id));
+            if let Some(id) = self.id_with_record(endpoint).await {
+                ours.insert(endpoint.network.clone(), id);
             }
         }
 
         ours
     }
 
+    async fn id_with_record(&self, endpoint: &NetworkEndpoint) -> Option<EndpointId> {
+        let port = plugin_pair::port(&endpoint.id);
+        if !self
+            .endpoints()
+            .records(|record| record.port == port)
+            .await
+            .is_empty()
+        {
+            return Some(EndpointId::new(&endpoint.id));
+        }
+
+        // The address may have passed to another container since the inspection.
+        let id = veth::endpoint_id(endpoint.ipv4_address()?);
+        let port = plugin_pair::port(&id);
+        let is_it = |record: &Record| record.port == port && record.interface.mac == endpoint.mac();
+
+        (!self.endpoints().records(is_it).await.is_empty()).then(|| EndpointId::new(id))
+    }
+
     async fn inspect_network(
-        &self,
+        &mut self,
         found: &DockerContainer,
         opened: &Container,
     ) -> Result<ContainerNetwork, NetError> {
         let mut has_lost_endpoint = false;
-        for endpoint in found.endpoints.iter().filter(|endpoint| !self.is_ours(endpoint)) {
-            has_lost_endpoint |= self.has_lost_interface(endpoint).await;
+        let mut unadopted = Vec::new();
+        for endpoint in &found.endpoints {
+            if self.is_ours(endpoint) {
+                continue;
+            }
+
+            if let Some(address) = self.bridge_address(endpoint)
+                && veth::waiting_for(self.endpoints().netlink(), address, &opened.ns)
+                    .await?
+                    .is_some()
+            {
+                let id = EndpointId::new(veth::endpoint_id(address.addr.into()));
+                self.ours.insert(endpoint.network.clone(), id.clone());
+                unadopted.push(id);
+            } else {
+                has_lost_endpoint |= self.has_lost_interface(endpoint).await;
+            }
         }
 
         // A slot that is locked belongs to a `weave attach` in progress.
@@ -245,7 +301,8 @@ impl UpdateJob {
             self.ours.is_empty() && container_guard::is_left_behind(netlink, &opened.ns).await?;
 
         Ok(ContainerNetwork {
-            endpoints: self.ours.clone(),
+            endpoints: self.ours.values().cloned().collect(),
+            unadopted,
             has_lost_endpoint,
             has_docker_network: found.endpoints.iter().any(|endpoint| endpoint.network != "none"),
             starts_without_network: found.network_mode == "none",
@@ -262,7 +319,10 @@ impl UpdateJob {
             return false;
         }
 
-        let port = plugin_pair::port(&endpoint.id);
+        let port = match self.bridge_address(endpoint) {
+            Some(address) => plugin_pair::port(&veth::endpoint_id(address.addr.into())),
+            None => plugin_pair::port(&endpoint.id),
+        };
         matches!(self.endpoints().netlink().find_link(&port).await, Ok(None))
     }
 
@@ -307,6 +367,7 @@ impl UpdateJob {
     async fn end_run(&self) {
         self.set_dns_client(None);
         self.host.dns.leave(&self.sandbox_key()).await;
+        self.host.dns.leave(&starting_key(self.id.as_str())).await;
     }
 
     async fn serve_sandbox_dns(&self) -> Result<(), NetError> {
@@ -331,7 +392,10 @@ impl UpdateJob {
             return Ok(());
         }
 
-        self.serve_dns(endpoint.as_str(), &port).await
+        self.serve_dns(endpoint.as_str(), &port).await?;
+        self.host.dns.leave(&starting_key(self.id.as_str())).await;
+
+        Ok(())
     }
 
     async fn serve_dns(&self, key: &str, port: &str) -> Result<(), NetError> {
@@ -347,16 +411,33 @@ impl UpdateJob {
         Ok(())
     }
 
-    async fn configure(&self) -> Result<UpdateOutcome, StepError> {
-        let found = self.found()?;
-        let own_address = finishing::update(&self.host, found, &self.opened()?.ns).await?;
+    async fn configure(&self) -> Result<(), NetError> {
+        match finishing::complete(&self.host, &self.opened()?.ns, self.found()?, Occasion::Update).await {
+            // Docker is removing an interface, and an event follows.
+            Err(NetError::NotAttached) => Ok(()),
+            completed => completed,
+        }
+    }
 
-        // Such a container may run `nft flush ruleset`, which takes its outbound traffic with it.
-        if own_address.is_some() && found.pid.is_some_and(may_configure_network) {
-            return Ok(UpdateOutcome::DoneForNow);
+    /// Adopts a veth that the container's start has left on Docker's bridge.
+    async fn adopt(&self, id: &EndpointId) -> Result<(), StepError> {
+        let endpoint = self.endpoint(id).ok_or(NetError::NotAttached)?;
+        let address = self.bridge_address(endpoint).ok_or(NetError::NotAttached)?;
+        let mac = endpoint.mac().ok_or(NetError::NotAttached)?;
+
+        let opened = self.host.open_gateway(address).await;
+        opened.map_err(|error| StepError::Engine(format!("{error:#}")))?;
+
+        // A start that is only slow must not take a later veth for this one.
+        let _turn = adoption::take_turn(self.endpoints(), address).await;
+        let waiting = veth::waiting_for(self.endpoints().netlink(), address, &self.opened()?.ns).await?;
+
+        if let Some(veth) = waiting {
+            let container = self.found()?.for_port()?;
+            adoption::adopt(self.endpoints(), veth, address, mac, container).await?;
         }
 
-        Ok(UpdateOutcome::Done)
+        Ok(())
     }
 
     async fn confine_on_gateway_bridge(&self) -> Result<(), StepError> {
@@ -520,8 +601,7 @@ impl UpdateJob {
         let port = plugin_pair::port(id.as_str());
 
         let slot = self.endpoints().lock(&port).await;
-        let endpoint = found.endpoints.iter().find(|endpoint| endpoint.id == id.as_str());
-        let Some(endpoint) = endpoint.filter(|_| slot.record().is_some()) else {
+        let Some(endpoint) = self.endpoint(id).filter(|_| slot.record().is_some()) else {
             return Ok(());
         };
 

@@ -14,11 +14,12 @@ use weave_types::usable;
 
 use super::backend::Backend;
 use super::backlog::{Backlog, Removal};
+use super::bridge_ipam::LatestAddresses;
 use super::ipam::Promised;
 use super::named::Changes;
 use super::options::{self, Kind, Known, Networks};
 use super::server::Request;
-use super::{Refusal, finishing, primary, routes};
+use super::{Refusal, finishing, routes};
 use crate::lifecycle::{DockerHost, LifecycleHandle};
 
 /// Network driver, as registered at Docker.
@@ -28,21 +29,34 @@ pub struct Driver {
     pub name: String,
     /// Scope of the driver's networks.
     pub scope: DriverScope,
-    /// True if the driver also allocates addresses.
-    pub ipam: bool,
+    /// IPAM driver at the same socket, if there is one.
+    pub ipam: Option<IpamDriver>,
+}
+
+/// Kind of an IPAM driver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IpamDriver {
+    /// That of Weave Net, for the networks of its own drivers.
+    Mesh,
+    /// That for Docker's bridges, which stand for named networks.
+    Bridge,
 }
 
 impl Driver {
     /// Describes the driver whose socket is at `path`.
-    pub(crate) fn at(path: &Path, has_ipam: bool) -> Self {
+    pub(crate) fn at(path: &Path, is_mesh: bool) -> Self {
         Self {
             name: crate::options::driver_name(Some(path)),
-            scope: if has_ipam {
+            scope: if is_mesh {
                 DriverScope::Local
             } else {
                 DriverScope::GlobalIfClusterStore
             },
-            ipam: has_ipam,
+            ipam: Some(if is_mesh {
+                IpamDriver::Mesh
+            } else {
+                IpamDriver::Bridge
+            }),
         }
     }
 }
@@ -98,7 +112,7 @@ pub struct Plugin<B> {
     pub(crate) backlog: Backlog,
     /// Address of the Docker engine; empty if there is none.
     pub docker: String,
-    /// Names of all weave drivers.
+    /// Names of the driver with [`IpamDriver::Bridge`], and of that with [`IpamDriver::Mesh`].
     pub drivers: Vec<String>,
     /// Networks with their options.
     pub networks: Arc<Networks>,
@@ -109,6 +123,7 @@ pub struct Plugin<B> {
     pub(crate) containers: Option<Containers>,
     pub(crate) changes: Changes,
     pub(crate) promised: Promised,
+    pub(crate) latest: LatestAddresses,
 }
 
 /// The daemon's care of the containers behind the endpoints.
@@ -230,7 +245,6 @@ impl<B: Backend> Plugin<B> {
         let Some(Containers { host, lifecycle }) = &self.containers else {
             return Ok(Admission {
                 has_multicast_route: wants_multicast_route,
-                ..Admission::default()
             });
         };
 
@@ -255,19 +269,13 @@ impl<B: Backend> Plugin<B> {
     pub(super) async fn join(&self, request: &Request) -> Result<Value, Refusal> {
         let admission = self.admit(request).await?;
 
-        let network = self.networks.get(&request.network_id).unwrap_or_default();
-        if let Some(service) = network.unplaced_service(&admission.labels) {
-            return Err(Refusal::Unplaced(service.clone()));
-        }
-
         // Type 1: directly connected, without a gateway.
         let routes = json!([{"Destination": "224.0.0.0/4", "RouteType": 1, "NextHop": ""}]);
         let routes = admission.has_multicast_route.then_some(routes);
-        let prefix = primary::interface_prefix(&network, &admission.labels);
         let name = plugin_pair::guest_end(&plugin_pair::port(&request.endpoint_id));
         Ok(json!({
             "Err": "",
-            "InterfaceName": {"SrcName": name, "DstName": "", "DstPrefix": prefix},
+            "InterfaceName": {"SrcName": name, "DstName": "", "DstPrefix": plugin_pair::GUEST_PREFIX},
             "Gateway": "",
             "GatewayIPv6": "",
             "StaticRoutes": routes,

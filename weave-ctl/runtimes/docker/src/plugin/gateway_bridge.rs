@@ -10,9 +10,6 @@ use weave_types::address::{Cidr, network};
 
 use crate::client::{self, DockerError};
 
-/// Minor API version of Docker 27, the first engine that allocates, masquerades and filters IPv6 by default.
-const IPV6_API: u32 = 46;
-
 async fn inspect(docker: &str) -> Result<Value, DockerError> {
     client::get(docker, &format!("/networks/{NAME}")).await
 }
@@ -76,32 +73,4 @@ fn free_subnet(taken: &[Cidr]) -> Option<Cidr> {
     });
     let is_free = |subnet: &Cidr| !taken.iter().any(|other| other.overlaps(*subnet));
     candidates.into_iter().find(is_free)
-}
-
-/// Gives the network IPv6, which Docker itself never does. It is created again with its other settings, unless it has
-/// containers. Does nothing on older engines.
-pub(super) async fn enable_ipv6(docker: &str) -> Result<(), DockerError> {
-    let existing = inspect(docker).await?;
-    let may_change = existing["EnableIPv6"] != true && existing["Containers"] == json!({});
-    if !may_change || !routes_ipv6(&client::get(docker, "/version").await?) {
-        return Ok(());
-    }
-    let mut network = json!({"Name": NAME, "EnableIPv6": true});
-    for setting in ["Driver", "IPAM", "Internal", "Labels", "Options"] {
-        network[setting] = existing[setting].clone();
-    }
-    client::send(docker, Method::DELETE, &format!("/networks/{NAME}"), None).await?;
-    let created = create(docker, &network).await;
-    if created.is_err() {
-        network["EnableIPv6"] = false.into();
-        create(docker, &network).await?;
-    }
-    created
-}
-
-fn routes_ipv6(version: &Value) -> bool {
-    let minor = version["ApiVersion"]
-        .as_str()
-        .and_then(|text| text.strip_prefix("1."));
-    minor.and_then(|minor| minor.parse().ok()) >= Some(IPV6_API)
 }

@@ -59,15 +59,12 @@ pub(super) enum Pool {
     /// Subnet, and the range within it to allocate from.
     V4(Cidr, Cidr),
     V6(Ipv6Range),
-    /// Stands for the subnet of a named network. This gateway, with the prefix length that Docker shows, identifies it.
-    Placeholder(Cidr),
 }
 
 impl fmt::Display for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::V4(subnet, range) => write!(f, "weave-{subnet}-{range}"),
-            Self::Placeholder(gateway) => write!(f, "weavenamed-{gateway}"),
             Self::V6(range) => write!(f, "weave6-{}-{}", range.range(), range.prefix()),
         }
     }
@@ -109,25 +106,15 @@ impl Pool {
             // The only pool before Weave Net 1.2.
             ["weavepool"] => Some(Self::V4(default, default)),
             ["weave", subnet, range] => Some(Self::V4(subnet.parse().ok()?, range.parse().ok()?)),
-            ["weavenamed", gateway] => gateway.parse().ok().map(Self::Placeholder),
             ["weave6", range, prefix] => Ipv6Range::new(range.parse().ok()?, prefix).ok().map(Self::V6),
             _ => None,
         };
         parse().ok_or_else(|| Refusal::Pool(id.to_owned()))
     }
 
-    /// Returns what Docker gets as the gateway, so that it allocates no address for one.
-    pub(super) fn gateway(self) -> IpNetwork {
-        match self {
-            Self::Placeholder(gateway) => gateway.into(),
-            _ => self.subnet(),
-        }
-    }
-
     /// Returns the subnet that Docker shows.
     pub(super) fn subnet(self) -> IpNetwork {
         match self {
-            Self::Placeholder(gateway) => gateway.network().into(),
             Self::V4(subnet, _) => subnet.into(),
             Self::V6(range) => IpNetwork::V6(range.prefix()),
         }
@@ -136,7 +123,7 @@ impl Pool {
     /// Returns the allocator's address for an address of the pool; `None` if it has none.
     fn to_allocator(self, ip: IpAddr) -> Option<Address> {
         match (self, ip) {
-            (Self::V4(..) | Self::Placeholder(_), IpAddr::V4(ip)) => Some(ip.into()),
+            (Self::V4(..), IpAddr::V4(ip)) => Some(ip.into()),
             (Self::V6(range), IpAddr::V6(ip)) => range
                 .implied_by(ip)
                 .filter(|addr| range.range().range().contains(*addr)),
@@ -149,7 +136,6 @@ impl Pool {
         let within = |subnet| Cidr { addr, ..subnet };
         match self {
             Self::V4(subnet, _) => Some(within(subnet).into()),
-            Self::Placeholder(_) => None,
             Self::V6(range) => range.implied(within(range.range())).map(IpNetwork::V6),
         }
     }
@@ -163,7 +149,6 @@ impl Pool {
     ) -> Result<IpNetwork, Refusal> {
         let (subnet, range, docker) = match self {
             Self::V4(subnet, range) => (subnet, range, docker),
-            Self::Placeholder(_) => return Err(Refusal::Undescribed),
             Self::V6(range) => (range.range(), range.range(), ""),
         };
         let addr = match wanted {
@@ -199,7 +184,7 @@ impl<B: Backend> Plugin<B> {
         {
             return pool.to_docker(ip.into()).ok_or(Refusal::Outside(ip.into()));
         }
-        let resolved = self.resolve(pool).await?;
+        self.hold_pool(pool).await?;
         let Some(ip) = wanted else {
             let networks = self.networks.with_pool(pool).into_values();
             let mut excluded = self.reserved(pool);
@@ -207,12 +192,12 @@ impl<B: Backend> Plugin<B> {
             if let Some(claimed) = self.claim_end_of_range(pool, &excluded).await? {
                 return Ok(claimed);
             }
-            return self.allocate(resolved, &excluded).await;
+            return self.allocate(pool, &excluded).await;
         };
         if self.is_reserved(pool, ip) {
             return Err(Refusal::InUse(ip));
         }
-        self.promise(resolved, ip).await
+        self.promise(pool, ip).await
     }
 
     /// Claims the first or last address of a named network's small `ip_range`. The allocator takes a range for a subnet, and
@@ -254,41 +239,31 @@ impl<B: Backend> Plugin<B> {
         claimed
     }
 
-    /// Holds the named network of a pool, if it has one. Returns the pool with the true subnet.
-    async fn resolve(&self, pool: Pool) -> Result<Pool, Refusal> {
-        let is_placeholder = matches!(pool, Pool::Placeholder(_));
-        let is_named = match pool {
-            Pool::V4(subnet, _) => self.backend.networks().admits(subnet),
-            _ => is_placeholder,
-        };
+    /// Holds the named network of a pool, if it has one.
+    async fn hold_pool(&self, pool: Pool) -> Result<(), Refusal> {
+        let is_named = matches!(pool, Pool::V4(subnet, _) if self.backend.networks().admits(subnet));
         if is_named && self.networks.with_pool(pool).is_empty() {
-            let found = self.look_up().await;
-            if let Pool::Placeholder(gateway) = pool {
-                found?;
-                self.networks.mark_placeholder(gateway);
-            }
+            // `CreateEndpoint` asks again, and reports a failure.
+            let _ = self.look_up().await;
         }
+
         // If several Docker networks have this pool, `CreateEndpoint` refuses those that have no right to it.
-        let mut outcome = Ok(pool);
+        let mut outcome = Ok(());
         for id in self.networks.with_pool(pool).into_keys() {
-            match self.settle(&id).await {
-                Ok(Some(subnet)) if is_placeholder => return Ok(Pool::V4(subnet, subnet)),
-                Ok(_) => return Ok(pool),
-                Err(refusal) => outcome = Err(refusal),
+            outcome = self.settle(&id).await.map(drop);
+            if outcome.is_ok() {
+                break;
             }
         }
+
         outcome
     }
 
     /// Returns the addresses of a pool that no container may get, and that were never allocated.
     fn reserved(&self, pool: Pool) -> BTreeSet<Address> {
-        let table = self.backend.networks();
-        let mut reserved = BTreeSet::new();
-        for known in self.networks.with_pool(pool).into_values() {
-            reserved.extend(known.host_address(&table));
-            reserved.extend(known.reserved);
-        }
-        reserved
+        let networks = self.networks.with_pool(pool).into_values();
+
+        networks.flat_map(|known| known.reserved).collect()
     }
 
     fn is_reserved(&self, pool: Pool, ip: IpAddr) -> bool {
@@ -321,7 +296,7 @@ impl<B: Backend> Plugin<B> {
         let Some(ip) = parse_address(address)? else {
             return Ok(());
         };
-        if ip == pool.gateway().ip() || self.is_creating(pool) || self.is_reserved(pool, ip) {
+        if ip == pool.subnet().ip() || self.is_creating(pool) || self.is_reserved(pool, ip) {
             return Ok(());
         }
         self.promised.remove(ip);
@@ -330,7 +305,7 @@ impl<B: Backend> Plugin<B> {
 }
 
 /// Parses an address, to which Docker may append a prefix length.
-fn parse_address(text: &str) -> Result<Option<IpAddr>, Refusal> {
+pub(super) fn parse_address(text: &str) -> Result<Option<IpAddr>, Refusal> {
     let invalid = |_| Refusal::Address("IP", text.to_owned());
     let bare = text.split('/').next().filter(|bare| !bare.is_empty());
     bare.map(str::parse).transpose().map_err(invalid)

@@ -8,11 +8,13 @@ use weave_api_types::Notice;
 use weave_types::address::Cidr;
 use weave_types::network::Networks;
 
-use super::options::{self, Kind, Known, NAME};
+use super::options::{self, Kind, Known};
 use crate::client::{self, DockerError};
 
 /// Docker network through which containers of plugins reach the outside.
 pub(super) const GATEWAY_BRIDGE: &str = weave_linux::gwbridge::NAME;
+/// Docker's driver for the networks that stand for named ones.
+pub(super) const BRIDGE: &str = "bridge";
 /// Blocks from which Docker takes subnets by default, each with the prefix length of those.
 const BUILT_IN_POOLS: [(&str, u64); 2] = [("172.16.0.0/12", 16), ("192.168.0.0/16", 20)];
 
@@ -36,10 +38,14 @@ pub(super) async fn list(host: &str) -> Result<Vec<Listed>, DockerError> {
 }
 
 /// Returns a warning if bridge networks have names that `is_named` accepts, as on a host without `weave compose setup`.
-pub(super) fn local_bridges(listed: &[Listed], is_named: impl Fn(&str) -> bool) -> Option<Notice> {
+pub(super) fn local_bridges(
+    listed: &[Listed],
+    drivers: &[String],
+    is_named: impl Fn(&str) -> bool,
+) -> Option<Notice> {
     let bridges = listed
         .iter()
-        .filter(|one| one.driver == "bridge" && is_named(&one.name));
+        .filter(|one| one.driver == BRIDGE && !one.is_of(drivers) && is_named(&one.name));
     let mut names = Vec::from_iter(bridges.map(|one| one.name.as_str()));
     if names.is_empty() {
         return None;
@@ -79,9 +85,15 @@ fn is_automatic(config: &Value, info: &Value) -> bool {
 }
 
 impl Listed {
-    /// Returns whether the network has one of these drivers.
+    /// Returns whether the network has one of these drivers, or is a bridge that gets its addresses from the first.
     pub(super) fn is_of(&self, drivers: &[String]) -> bool {
-        !self.driver.is_empty() && drivers.contains(&self.driver)
+        (!self.driver.is_empty() && drivers.contains(&self.driver)) || self.is_bridge_of(drivers)
+    }
+
+    fn is_bridge_of(&self, drivers: &[String]) -> bool {
+        let allocator = self.ipam["Driver"].as_str().filter(|name| !name.is_empty());
+
+        self.driver == BRIDGE && allocator.is_some() && allocator == drivers.first().map(String::as_str)
     }
 
     fn configs(&self) -> &[Value] {
@@ -100,7 +112,9 @@ impl Listed {
     ) -> Result<Known, DockerError> {
         let mut known = self.properties();
         let allocator = self.ipam["Driver"].as_str().unwrap_or_default();
-        if matches!(allocator, "" | "default") {
+        if self.is_bridge_of(drivers) {
+            known.kind = Kind::Bridge;
+        } else if matches!(allocator, "" | "default") {
             let info: Value = client::get(host, "/info").await?;
             if self.scope == "local" && self.configs().iter().any(|config| is_automatic(config, &info)) {
                 known.kind = Kind::Duplicating;
@@ -108,25 +122,15 @@ impl Listed {
         } else if drivers.iter().any(|driver| driver == allocator) {
             known.kind = known.kind_in(table);
         }
-        // A named network whose pool is gone, as after a reset, must not become a part of the default network.
-        if matches!(known.kind, Kind::Named | Kind::Default) && self.ipam["Options"][NAME].is_string() {
-            known.kind = Kind::Named;
-            known.held = known.subnets.first().copied();
-        }
         Ok(known)
     }
 
     fn properties(&self) -> Known {
-        let given = self.options.iter().flatten();
+        let given = self.options.iter().flatten().filter(|_| self.driver != BRIDGE);
         let multicast =
             options::multicast_of_options(given.map(|(name, value)| (name.as_str(), value.clone())));
         let mut known = Known {
-            name: Some(
-                self.ipam["Options"][NAME]
-                    .as_str()
-                    .unwrap_or(&self.name)
-                    .to_owned(),
-            ),
+            name: Some(self.name.clone()),
             internal: self.internal,
             multicast: multicast.unwrap_or_default(),
             ..Known::with_options(|name| self.options.as_ref()?.get(name).map(String::as_str))
@@ -136,14 +140,6 @@ impl Listed {
             known.add_subnet(text("Subnet"), text("Gateway"), &config["AuxiliaryAddresses"]);
         }
         known
-    }
-
-    /// Returns the subnet in which the running containers of the network have their addresses.
-    pub(super) async fn subnet_in_use(&self, host: &str) -> Result<Option<Cidr>, DockerError> {
-        let network: Value = client::get(host, &format!("/networks/{}", self.id)).await?;
-        let mut containers = network["Containers"].as_object().into_iter().flatten();
-        let address = containers.find_map(|(_, container)| cidr(&container["IPv4Address"]));
-        Ok(address.map(Cidr::network))
     }
 
     /// Returns a warning if this is a gateway bridge that connects its containers. The one that Docker creates doesn't.
@@ -170,11 +166,12 @@ mod tests {
     #[tokio::test]
     async fn a_named_network_stays_one_without_its_pool() {
         let listed = Listed {
-            ipam: json!({"Driver": "weavemesh", "Options": {"name": "shop"}, "Config": [{"Subnet": "10.40.0.0/22"}]}),
+            driver: BRIDGE.to_owned(),
+            ipam: json!({"Driver": "weave", "Config": [{"Subnet": "10.40.0.0/22"}]}),
             ..Listed::default()
         };
         let described = listed
-            .describe("", &["weavemesh".to_owned()], &Networks::default())
+            .describe("", &["weave".to_owned()], &Networks::default())
             .await;
         assert!(described.is_ok_and(|known| known.is_named()));
     }
@@ -193,14 +190,16 @@ mod tests {
 
     #[test]
     fn bridges_with_the_names_of_named_networks_are_reported() {
+        let drivers = ["weave".to_owned()];
         let listed =
-            [("shop", "bridge"), ("back", "weavemesh"), ("own", "bridge")].map(|(name, driver)| Listed {
+            [("shop", "default"), ("back", "weave"), ("own", "default")].map(|(name, allocator)| Listed {
                 name: name.to_owned(),
-                driver: driver.to_owned(),
+                driver: BRIDGE.to_owned(),
+                ipam: json!({"Driver": allocator}),
                 ..Listed::default()
             });
-        let notice = local_bridges(&listed, |name| name != "own");
+        let notice = local_bridges(&listed, &drivers, |name| name != "own");
         assert!(matches!(notice, Some(Notice::LocalBridges(text)) if text.ends_with(": shop")));
-        assert_eq!(local_bridges(&listed, |name| name == "back"), None);
+        assert_eq!(local_bridges(&listed, &drivers, |name| name == "back"), None);
     }
 }

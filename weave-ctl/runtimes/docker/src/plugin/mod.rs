@@ -1,13 +1,14 @@
 //! Docker network plugins (control.md 4.9, 4.10): libnetwork's remote driver protocol, JSON over HTTP on Unix sockets.
 //!
-//! `server` decodes requests and encodes responses; `driver` implements the network driver, `ipam` the IPAM
-//! driver. `finishing` completes the network of a container, and `container_dns` answers its DNS queries.
+//! `server` decodes requests and encodes responses; `driver` implements the network driver, `ipam` its IPAM
+//! driver, and `bridge_ipam` the one for named networks. `finishing` completes the network of a container, and `container_dns` answers its DNS queries.
 //! `named` ties Docker's networks to named networks, with the help of Docker's `listing`.
 //! [`network`] manages the Docker network `weave`. [`options`] and [`record`] are state files. `standby` answers
 //! Docker while the daemon does not, and leaves it a `backlog`.
 
 pub(crate) mod backend;
 pub(crate) mod backlog;
+mod bridge_ipam;
 pub(crate) mod container_dns;
 pub(crate) mod driver;
 pub(crate) mod finishing;
@@ -17,7 +18,6 @@ mod listing;
 mod named;
 pub mod network;
 pub mod options;
-mod primary;
 pub mod record;
 mod routes;
 pub(crate) mod server;
@@ -43,9 +43,7 @@ pub(crate) enum Refusal {
     NotRunning,
     #[error("weave did not respond in time; run 'weave doctor' to see why {UNAVAILABLE_CODE}")]
     TimedOut,
-    #[error(
-        "Docker has not told weave the name of this network yet; check that its driver is weavemesh, and try again {UNAVAILABLE_CODE}"
-    )]
+    #[error("Docker has not told weave the name of this network yet; try again {UNAVAILABLE_CODE}")]
     Undescribed,
     /// This host can allocate no address until it reaches another one.
     #[error("{0} {UNAVAILABLE_CODE}")]
@@ -53,22 +51,36 @@ pub(crate) enum Refusal {
     /// Name of the Docker network.
     #[error(
         "Docker's own allocator would give the same addresses on each host. Remove the network, and run\n  \
-         docker network create --driver weavemesh --ipam-driver weavemesh {0}\n\
-         or give it these lines in the Compose file:\n  driver: weavemesh\n  ipam: {{driver: weavemesh}}\n\
-         To plan the addresses yourself, give --subnet, and either --ip-range or no --gateway"
+         weave network create {0}\n\
+         or, for a Compose project, 'weave compose setup'. To plan the addresses yourself, give --subnet, and either \
+         --ip-range or no --gateway"
     )]
     DockerAllocator(String),
+    #[error(
+        "a named network needs its subnet: run 'weave network create NAME', or 'weave compose setup' for a Compose project"
+    )]
+    NoSubnet,
+    #[error(
+        "a named network needs Docker's driver bridge and the IPAM driver weave: run 'weave network create NAME'"
+    )]
+    NotBridge,
+    #[error(
+        "no named network can have the subnet {0}: see docs/reference/networks.md, or run 'weave network create NAME'"
+    )]
+    UnfitSubnet(Cidr),
+    /// Subnet, and the name of the network that has it.
+    #[error(
+        "the subnet {0} belongs to the network {1}. A Compose project with another name needs its own 'weave compose setup', in \
+         a copy of the directory; for other networks, run 'weave network create NAME'"
+    )]
+    SubnetOf(Cidr, String),
     #[error("the subnet {} belongs to the network {}: create this Docker network anew, with another subnet or none", .0.subnet, .0.name)]
     Overlap(Network),
     #[error("{0} is outside the network's subnet, which 'weave network ls' shows")]
     Outside(IpAddr),
-    #[error("the network {} has internal={}: --internal and --ipam-opt internal=true go together, on all hosts", .0.name, .0.internal)]
-    Internal(Network),
-    #[error("the IPAM option {0} must be true or false, not {1:?}")]
-    NotBoolean(&'static str, String),
     #[error(
-        "a named network has no IPv6 subnet of its own: omit --ipv6 or enable_ipv6. If weave runs with --ipv6, each \
-         container gets an IPv6 address anyway"
+        "a named network has only the IPv6 addresses that its IPv4 addresses imply: run weave with --ipv6, and create the network \
+         with 'weave network create' or 'weave compose setup'"
     )]
     NamedIpv6,
     #[error("a named network has one subnet: give --subnet at most once")]
@@ -85,12 +97,6 @@ pub(crate) enum Refusal {
     /// The cluster has refused a named network.
     #[error(transparent)]
     Named(RequestError),
-    /// Name of a Compose service.
-    #[error(
-        "the service {0:?} is new, and would start on every host. Run 'weave compose setup' to keep your choice of services, or \
-         'weave compose setup SERVICE...' with all services that belong here"
-    )]
-    Unplaced(String),
     #[error("all addresses of the range {0} are in use: choose a larger ip_range")]
     RangeFull(Cidr),
     #[error("IP address allocation is disabled")]

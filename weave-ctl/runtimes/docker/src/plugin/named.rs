@@ -1,23 +1,21 @@
 //! Docker networks as named networks (control.md 4.9).
 //!
-//! Docker doesn't tell a plugin the name of a network. Unless an IPAM option has it, the network gets a placeholder for a
-//! pool, and the name comes from Docker's API later. This host holds a named network as long as a Docker network or an
-//! [`Offer`] has its name.
+//! Docker doesn't tell a plugin the name of a network, so that comes from Docker's API. This host holds a named network as long as a
+//! Docker network has its name: a bridge with weave's IPAM driver, or a network of Weave Net's drivers whose subnet is in the pool.
 
 use std::collections::BTreeSet;
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use weave_api_types::Notice;
-use weave_types::address::{Address, Cidr};
-use weave_types::network::{self, Entry, Holder, Network, NetworkSpec, Networks};
+use weave_types::address::Cidr;
+use weave_types::network::{self, Entry, GatewayChoice, Holder, Network, NetworkSpec, Networks};
 use weave_types::usable;
 
 use super::backend::Backend;
 use super::driver::Plugin;
 use super::ipam::Pool;
-use super::options::{self, Kind, Known};
+use super::options::{Kind, Known};
 use super::server::Request;
 use super::{Refusal, listing, routes};
 use crate::{DockerError, availability, notices};
@@ -26,8 +24,6 @@ use crate::{DockerError, availability, notices};
 const CREATION: Duration = Duration::from_secs(30);
 /// Maximum number of offers. Docker asks without end for another pool while it dislikes the answer.
 const MAX_OFFERS: usize = 128;
-/// Number of addresses that are tried as the gateway of a placeholder.
-const MAX_DRAWS: u32 = 1000;
 /// Interval at which the networks are compared with Docker's list.
 const INTERVAL: Duration = Duration::from_secs(30);
 /// The same while a network is refused, so that `doctor` soon stops reporting a refusal that an admin has lifted.
@@ -38,8 +34,6 @@ const SOON: Duration = Duration::from_millis(300);
 /// Pool that Docker has got for a network which it has yet to create.
 struct Offer {
     pool: Pool,
-    /// Network that the IPAM option has named.
-    network: Option<Network>,
     made: Instant,
 }
 
@@ -71,88 +65,37 @@ fn check_disjoint(table: &Networks, subnets: &[Cidr]) -> Result<(), Refusal> {
     found.map_or(Ok(()), |network| Err(Refusal::Overlap(network.clone())))
 }
 
-/// Returns a placeholder that overlaps none of the `routes`, and whose gateway isn't `taken`. The gateway is random, so that
-/// it also differs from those that were lost with the data directory.
-fn placeholder(pool: Cidr, routes: &[Cidr], taken: &BTreeSet<Address>) -> Option<Pool> {
-    let is_routed = |subnet: Cidr| routes.iter().any(|route| route.range().overlaps(subnet.range()));
-    let prefix_len = if is_routed(pool) { 32 } else { pool.prefix_len };
-    let hosts = pool.host_range();
-    let random = RandomState::new();
-    let mut gateways = (0..MAX_DRAWS).map(|draw| Cidr {
-        addr: hosts.start + random.hash_one(draw) as u32 % hosts.size(),
-        prefix_len,
-    });
-    let free = gateways.find(|gateway| !taken.contains(&gateway.addr) && !is_routed(gateway.network()));
-    free.map(Pool::Placeholder)
-}
-
 impl<B: Backend> Plugin<B> {
-    /// Handles `RequestPool`.
-    pub(super) async fn request_pool(&self, request: &Request) -> Result<Pool, Refusal> {
+    /// Handles `RequestPool` for a network in the style of Weave Net.
+    pub(super) fn request_pool(&self, request: &Request) -> Result<Pool, Refusal> {
         let default = self.backend.default_subnet().ok_or(Refusal::NoAllocation)?;
-        let spec = options::spec_of_request(request)?;
-        if request.v6 && spec.is_some() {
-            return Err(Refusal::NamedIpv6);
-        }
-        let asked = Pool::from_request(request, default, self.backend.ipv6_range())?;
-        let Pool::V4(subnet, _) = asked else {
-            return Ok(asked);
+        let pool = Pool::from_request(request, default, self.backend.ipv6_range())?;
+        let Pool::V4(subnet, _) = pool else {
+            return Ok(pool);
         };
-        let given = (!request.pool.is_empty()).then_some(subnet);
-        if let Some(spec) = spec {
-            let _holding = self.changes.holding.lock().await;
-            let network = self
-                .backend
-                .hold(NetworkSpec {
-                    subnet: given,
-                    ..spec
-                })
-                .await?;
-            return self.offer(given.and(Some(asked)), Some(network));
-        }
-        let table = self.backend.networks();
-        match table.pool() {
-            Some(_) if given.is_none() => self.offer(None, None),
-            Some(_) if table.admits(subnet) => self.offer(Some(asked), None),
-            None if given.is_none() && B::STANDBY => Err(Refusal::NotRunning),
+
+        if request.pool.is_empty() {
+            if B::STANDBY {
+                return Err(Refusal::NotRunning);
+            }
+
             // Docker would reject the default subnet, and ask again without end.
-            None if given.is_none() && routes::on_link().iter().any(|route| route.overlaps(default)) => {
-                Err(Refusal::Routed)
+            if routes::on_link().iter().any(|route| route.overlaps(default)) {
+                return Err(Refusal::Routed);
             }
-            _ => Ok(asked),
         }
-    }
 
-    /// Records an offer of the pool that the user has given, or else of one that Docker will accept.
-    fn offer(&self, given: Option<Pool>, network: Option<Network>) -> Result<Pool, Refusal> {
-        let mut offers = self.changes.offers();
-        if offers.len() >= MAX_OFFERS {
-            return Err(Refusal::Routed);
+        if self.backend.networks().admits(subnet) {
+            let mut offers = self.changes.offers();
+            if offers.len() >= MAX_OFFERS {
+                return Err(Refusal::Routed);
+            }
+
+            let made = Instant::now();
+            offers.push(Offer { pool, made });
         }
-        let pool = given.or_else(|| self.choose_pool(network.as_ref(), &offers));
-        let pool = pool.ok_or(Refusal::Routed)?;
-        offers.push(Offer {
-            pool,
-            network,
-            made: Instant::now(),
-        });
+
         Ok(pool)
-    }
-
-    fn choose_pool(&self, network: Option<&Network>, offers: &[Offer]) -> Option<Pool> {
-        let routes = routes::on_link();
-        if let Some(Network { subnet, .. }) = network
-            && !routes.iter().any(|route| route.range().overlaps(subnet.range()))
-        {
-            return Some(Pool::V4(*subnet, *subnet));
-        }
-        let mut taken = BTreeSet::from_iter(self.networks.all().values().filter_map(|known| known.gateway));
-        for offer in offers {
-            if let Pool::Placeholder(gateway) = offer.pool {
-                taken.insert(gateway.addr);
-            }
-        }
-        placeholder(self.backend.networks().pool()?, &routes, &taken)
     }
 
     /// Returns whether Docker is creating the first network with this pool.
@@ -162,14 +105,11 @@ impl<B: Backend> Plugin<B> {
     }
 
     /// Handles `ReleasePool`, which ends an offer if the creation has failed.
-    pub(super) async fn release_pool(&self, id: &str) {
-        let withdrawn = self
-            .changes
-            .offers()
-            .extract_if(.., |offer| offer.pool.to_string() == id)
-            .next();
-        if let Some(network) = withdrawn.and_then(|offer| offer.network) {
-            self.release_unused(network.name.as_str()).await;
+    pub(super) fn release_pool(&self, id: &str) {
+        let mut offers = self.changes.offers();
+
+        if let Some(position) = offers.iter().position(|offer| offer.pool.to_string() == id) {
+            offers.remove(position);
         }
     }
 
@@ -180,13 +120,6 @@ impl<B: Backend> Plugin<B> {
         }
         let mut offers = self.changes.offers();
         if let Some(position) = offers.iter().rposition(|offer| known.has_pool(offer.pool)) {
-            if let Some(network) = &offers[position].network {
-                if network.internal != known.internal {
-                    return Err(Refusal::Internal(network.clone()));
-                }
-                known.name = Some(network.name.to_string());
-                known.held = Some(network.subnet);
-            }
             offers.remove(position);
         }
         let notice = self.not_isolated(&known);
@@ -213,17 +146,10 @@ impl<B: Backend> Plugin<B> {
         }
     }
 
-    /// Releases a named network, unless a Docker network or an offer needs it.
+    /// Releases a named network, unless a Docker network needs it.
     async fn release_unused(&self, name: &str) {
         let _holding = self.changes.holding.lock().await;
-        let has_it = |offer: &Offer| {
-            offer
-                .network
-                .as_ref()
-                .is_some_and(|network| network.name.as_str() == name)
-        };
-        let is_offered = self.changes.offers().iter().any(has_it);
-        if is_offered || self.networks.has_named(name) {
+        if self.networks.has_named(name) {
             return;
         }
         if let Err(error) = self.backend.release_network(name).await {
@@ -244,17 +170,40 @@ impl<B: Backend> Plugin<B> {
             Kind::Default | Kind::Foreign => Ok(None),
             Kind::Unchecked => Err(Refusal::Undescribed),
             Kind::Duplicating => Err(Refusal::DockerAllocator(known.name.unwrap_or_default())),
-            Kind::Placeholder => self.hold(id, &known, known.held).await,
-            Kind::Named => self.hold(id, &known, known.subnets.first().copied()).await,
+            Kind::Named => self.hold(id, &known, GatewayChoice::NoneIfNew).await,
+            Kind::Bridge => self.hold(id, &known, self.check_bridge(&known)?).await,
         }
     }
 
-    async fn hold(&self, id: &str, known: &Known, subnet: Option<Cidr>) -> Result<Option<Cidr>, Refusal> {
+    /// Checks that a bridge doesn't have the subnet of another network, and returns its gateway.
+    fn check_bridge(&self, known: &Known) -> Result<GatewayChoice, Refusal> {
+        let &[subnet] = known.subnets.as_slice() else {
+            return Err(Refusal::SeveralSubnets);
+        };
+
+        let table = self.backend.networks();
+        let is_own = |entry: &Entry| {
+            entry.network.subnet == subnet && known.name.as_deref() == Some(entry.network.name.as_str())
+        };
+        if !table.all().iter().any(is_own)
+            && let Some(other) = overlapping(&table, subnet)
+        {
+            return Err(Refusal::SubnetOf(other.subnet, other.name.to_string()));
+        }
+
+        // Older engines list only a gateway that the user has given.
+        let gateway = known.gateway.unwrap_or_else(|| self.gateway_in(subnet).addr);
+        Ok(GatewayChoice::At(gateway))
+    }
+
+    async fn hold(&self, id: &str, known: &Known, gateway: GatewayChoice) -> Result<Option<Cidr>, Refusal> {
+        let subnet = known.subnets.first().copied();
         let name = known.name.clone().ok_or(Refusal::Undescribed)?;
         let spec = NetworkSpec {
             name: name.parse()?,
             subnet,
             internal: Some(known.internal),
+            gateway,
         };
         let table = self.backend.networks();
         let holder = Holder::Docker(name.clone());
@@ -265,6 +214,7 @@ impl<B: Backend> Plugin<B> {
         }
         // As with Weave Net, a Docker network may share its subnet with containers that have `WEAVE_CIDR`.
         if let Some(subnet) = subnet
+            && known.kind == Kind::Named
             && known.held.is_none()
             && table.named(&name).is_none()
             && overlapping(&table, subnet).is_none()
@@ -327,7 +277,7 @@ impl<B: Backend> Plugin<B> {
         let listed = listing::list(&self.docker).await?;
         let open_gateway = listed.iter().find_map(listing::Listed::open_gateway);
         notices::set(listing::GATEWAY_BRIDGE, pool.and(open_gateway));
-        let bridges = listing::local_bridges(&listed, |name| table.named(name).is_some());
+        let bridges = listing::local_bridges(&listed, &self.drivers, |name| table.named(name).is_some());
         notices::set("local bridges", bridges);
         for one in &listed {
             let saved = self.networks.get(&one.id);
@@ -339,15 +289,9 @@ impl<B: Backend> Plugin<B> {
                 self.networks.change(&one.id, |known| known.complete(described));
                 continue;
             }
-            match described.kind {
-                Kind::Placeholder => match one.subnet_in_use(&self.docker).await {
-                    // Its removal must not fail the start of a container on another network.
-                    Err(DockerError::NotFound(_)) => continue,
-                    subnet => described.held = subnet?,
-                },
-                // Once Docker has restarted, a given subnet looks like one that it has chosen.
-                Kind::Duplicating => described.kind = Kind::Foreign,
-                _ => {}
+            // Once Docker has restarted, a given subnet looks like one that it has chosen.
+            if described.kind == Kind::Duplicating {
+                described.kind = Kind::Foreign;
             }
             // Otherwise the network may be unknown because Docker has just deleted it.
             if self.networks.removals() == removals {
@@ -357,19 +301,31 @@ impl<B: Backend> Plugin<B> {
         Ok(listed.into_iter().map(|one| one.id).collect())
     }
 
+    /// Compares the saved networks with Docker's list. Returns false if Docker doesn't answer.
+    pub(super) async fn forget_removed(&self) -> bool {
+        let asked = Instant::now();
+        let before = self.networks.all();
+
+        let Ok(Ok(listed)) = tokio::time::timeout(INTERVAL / 2, self.learn()).await else {
+            return false;
+        };
+
+        for (id, known) in &before {
+            if !listed.contains(id) && !is_new(known, asked) {
+                self.delete_network(id).await;
+            }
+        }
+
+        true
+    }
+
     /// Keeps the holders of this host in step with Docker's networks. Never returns.
     pub(crate) async fn follow_networks(&self) {
         loop {
             let asked = Instant::now();
             // This comes first, as it must not wait for Docker.
             let mut has_refusal = self.settle_all().await;
-            let before = self.networks.all();
-            if let Ok(Ok(listed)) = tokio::time::timeout(INTERVAL / 2, self.learn()).await {
-                for (id, known) in &before {
-                    if !listed.contains(id) && !is_new(known, asked) {
-                        self.delete_network(id).await;
-                    }
-                }
+            if self.forget_removed().await {
                 has_refusal = self.settle_all().await;
                 self.release_all_unused().await;
             }
@@ -443,24 +399,4 @@ fn is_new(known: &Known, now: Instant) -> bool {
     known
         .created
         .is_some_and(|created| now.saturating_duration_since(created) < CREATION)
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn placeholders_avoid_routes_and_each_other() {
-        let cidr = |text: &str| text.parse::<Cidr>().unwrap();
-        let pool = cidr("10.40.0.0/30");
-        let taken = BTreeSet::from([pool.addr + 1]);
-        let expected = |text| Some(Pool::Placeholder(cidr(text)));
-        assert_eq!(placeholder(pool, &[], &taken), expected("10.40.0.2/30"));
-        assert_eq!(
-            placeholder(pool, &[cidr("10.40.0.2/31")], &BTreeSet::new()),
-            expected("10.40.0.1/32")
-        );
-        assert_eq!(placeholder(pool, &[cidr("10.0.0.0/8")], &taken), None);
-    }
 }

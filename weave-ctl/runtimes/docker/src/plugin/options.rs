@@ -11,9 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::sync::{Notify, watch};
 use weave_types::address::{Address, Cidr};
-use weave_types::network::{self, NetworkSpec};
+use weave_types::network;
 
-use super::Refusal;
 use super::ipam::Pool;
 use super::server::Request;
 
@@ -22,9 +21,9 @@ pub const FILE_NAME: &str = "weave-networks.json";
 /// Option that gives a network a multicast route.
 pub(crate) const MULTICAST: &str = "works.weave.multicast";
 /// Option of Docker's bridges with their MTU.
-const MTU: &str = "com.docker.network.driver.mtu";
-/// Option that asks for IPv6 on outbound traffic and published ports.
-pub const OUTBOUND_IPV6: &str = "works.weave.outbound-ipv6";
+pub const MTU: &str = "com.docker.network.driver.mtu";
+/// Option of Docker's bridges with the devices that may send to their containers. Frames between containers cross the weave bridge.
+pub const TRUSTED_INTERFACES: &str = "com.docker.network.bridge.trusted_host_interfaces";
 /// Option with the addresses that only a container which asks for them gets, separated by commas. Hosts allocate from all over
 /// a subnet, unlike a bridge, whose users count on it to begin at the start.
 pub const STATIC_ADDRESSES: &str = "works.weave.static-addresses";
@@ -34,20 +33,16 @@ pub const PLACED_PROJECT: &str = "works.weave.placed-project";
 pub const SETUP_LABEL: &str = "weave.setup";
 /// Key under which Docker passes the options of `docker network create`.
 const GENERIC: &str = "com.docker.network.generic";
-/// IPAM option with the name of a named network.
-pub(super) const NAME: &str = "name";
-/// IPAM option that says whether that network is internal.
-const INTERNAL: &str = "internal";
 
 /// Source of a Docker network's addresses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Kind {
     /// weave allocates them, in the default network.
     Default,
-    /// weave allocates them, in a named network whose subnet Docker knows.
+    /// weave allocates them, in a named network, for its own network driver. Such networks come from Weave Net.
     Named,
-    /// weave allocates them, in a named network whose subnet Docker doesn't know.
-    Placeholder,
+    /// weave allocates them, in a named network, for a bridge of Docker.
+    Bridge,
     /// Another allocator does, in a subnet that the user or a swarm has planned.
     #[default]
     Foreign,
@@ -61,15 +56,13 @@ pub(super) enum Kind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Known {
     pub(super) kind: Kind,
-    /// IPAM option [`NAME`], or else Docker's name, once that is known.
-    pub(super) name: Option<String>,
+    /// Docker's name, once that is known.
+    pub(crate) name: Option<String>,
     pub(crate) internal: bool,
     /// Option [`MULTICAST`].
     pub(super) multicast: Option<bool>,
-    #[serde(default)]
-    pub(super) outbound: Outbound,
     /// IPv4 subnets, as Docker shows them.
-    pub(super) subnets: Vec<Cidr>,
+    pub(crate) subnets: Vec<Cidr>,
     pub(super) gateway: Option<Address>,
     /// Gateway and auxiliary addresses.
     pub(super) reserved: BTreeSet<Address>,
@@ -85,28 +78,6 @@ pub(crate) struct Known {
     pub(super) created: Option<Instant>,
 }
 
-/// Options of a network for its traffic through `docker_gwbridge`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Outbound {
-    /// Option [`MTU`], in bytes.
-    pub(super) mtu: Option<u32>,
-    /// Option [`OUTBOUND_IPV6`].
-    ipv6: bool,
-}
-
-impl Outbound {
-    /// Reads the options with a function that returns one by its name.
-    fn read<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
-        Self {
-            // To Docker, 0 means the default.
-            mtu: option(MTU)
-                .and_then(|text| text.parse().ok())
-                .filter(|mtu| *mtu != 0),
-            ipv6: option(OUTBOUND_IPV6).and_then(boolean) == Some(true),
-        }
-    }
-}
-
 impl Known {
     /// Returns a network with the driver options that a function returns by their names.
     pub(super) fn with_options<'a>(option: impl Fn(&str) -> Option<&'a str>) -> Self {
@@ -114,7 +85,6 @@ impl Known {
         Self {
             static_addresses: listed.map(str::trim).filter_map(address).collect(),
             placed_project: option(PLACED_PROJECT).map(str::to_owned),
-            outbound: Outbound::read(option),
             ..Self::default()
         }
     }
@@ -122,11 +92,6 @@ impl Known {
     /// As [`Self::with_options`], for a `CreateNetwork` request.
     pub(super) fn of_request(request: &Request) -> Self {
         Self::with_options(|name| request.option(GENERIC)?.get(name)?.as_str())
-    }
-
-    /// Returns whether the network needs IPv6 on `docker_gwbridge`.
-    pub(super) fn needs_outbound_ipv6(&self) -> bool {
-        self.outbound.ipv6 && !self.internal
     }
 
     /// Adds a subnet, if it is one of IPv4. `auxiliary` has addresses by name.
@@ -142,28 +107,15 @@ impl Known {
 
     /// Returns the kind of a network with weave's IPAM driver.
     pub(super) fn kind_in(&self, table: &network::Networks) -> Kind {
-        let Some(pool) = table.pool() else {
-            return Kind::Default;
-        };
-        let has_gateway = self.gateway.is_some_and(|gateway| gateway != pool.addr);
-        match self.subnets.iter().find(|subnet| table.admits(**subnet)) {
-            Some(subnet) if has_gateway && (*subnet == pool || subnet.prefix_len == 32) => Kind::Placeholder,
-            Some(_) => Kind::Named,
-            None => Kind::Default,
+        if self.subnets.iter().any(|subnet| table.admits(*subnet)) {
+            Kind::Named
+        } else {
+            Kind::Default
         }
     }
 
-    /// Returns the address at which a bridge with these settings would have the host, if the user can know it in advance.
-    pub(super) fn host_address(&self, table: &network::Networks) -> Option<Address> {
-        let (Kind::Named, &[subnet]) = (self.kind, &self.subnets[..]) else {
-            return None;
-        };
-        let given = self.gateway.filter(|gateway| *gateway != subnet.addr);
-        given.or_else(|| table.is_custom(subnet).then(|| subnet.host_range().start))
-    }
-
     /// Returns the Compose service of a container, if that was added to the project after its services were placed.
-    pub(super) fn unplaced_service<'a>(&self, labels: &'a BTreeMap<String, String>) -> Option<&'a String> {
+    pub(crate) fn unplaced_service<'a>(&self, labels: &'a BTreeMap<String, String>) -> Option<&'a String> {
         let label = |name: &str| labels.get(&format!("com.docker.compose.{name}"));
         // Images that Compose has built have the other two labels.
         label("config-hash")?;
@@ -175,7 +127,12 @@ impl Known {
 
     /// Returns whether the network is meant to be a named network.
     pub(super) fn is_named(&self) -> bool {
-        matches!(self.kind, Kind::Named | Kind::Placeholder)
+        matches!(self.kind, Kind::Named | Kind::Bridge)
+    }
+
+    /// Returns whether Docker makes the interfaces, and weave adopts them.
+    pub(crate) fn is_bridge(&self) -> bool {
+        self.kind == Kind::Bridge
     }
 
     /// Returns whether no container can start on the network until Docker has described it.
@@ -193,13 +150,7 @@ impl Known {
 
     /// Returns whether the network is meant to be a named network, and has this pool.
     pub(super) fn has_pool(&self, pool: Pool) -> bool {
-        match pool {
-            Pool::Placeholder(gateway) => {
-                self.kind == Kind::Placeholder && self.gateway == Some(gateway.addr)
-            }
-            Pool::V4(subnet, _) => self.kind == Kind::Named && self.subnets.contains(&subnet),
-            Pool::V6(_) => false,
-        }
+        self.is_named() && matches!(pool, Pool::V4(subnet, _) if self.subnets.contains(&subnet))
     }
 }
 
@@ -239,7 +190,7 @@ impl Networks {
         self.networks.borrow().contains_key(id)
     }
 
-    pub(super) fn all(&self) -> BTreeMap<String, Known> {
+    pub(crate) fn all(&self) -> BTreeMap<String, Known> {
         self.networks.borrow().clone()
     }
 
@@ -257,19 +208,6 @@ impl Networks {
         let all = self.networks.borrow();
         let found = all.iter().filter(|(_, known)| known.has_pool(pool));
         found.map(|(id, known)| (id.clone(), known.clone())).collect()
-    }
-
-    /// Corrects the kind of the network with this placeholder. Docker's list doesn't reveal one from an earlier pool.
-    pub(super) fn mark_placeholder(&self, gateway: Cidr) {
-        self.update(|networks| {
-            for known in networks.values_mut() {
-                let is_it = known.gateway == Some(gateway.addr) && known.subnets == [gateway.network()];
-                if is_it && known.kind != Kind::Placeholder {
-                    known.kind = Kind::Placeholder;
-                    known.held = None;
-                }
-            }
-        });
     }
 
     /// Returns whether a network stands for the named network `name`.
@@ -361,25 +299,11 @@ pub(crate) fn multicast_of_options<'a>(
     for (name, value) in options {
         match name {
             MULTICAST => multicast = Some(boolean(&value).ok_or(InvalidOption { value })?),
-            MTU | OUTBOUND_IPV6 | STATIC_ADDRESSES | PLACED_PROJECT => {}
+            STATIC_ADDRESSES | PLACED_PROJECT => {}
             _ => tracing::warn!(option = name, "ignoring an unknown option of a Docker network"),
         }
     }
     Ok(multicast)
-}
-
-/// Reads the named network from the IPAM options of a `RequestPool` request.
-pub(super) fn spec_of_request(request: &Request) -> Result<Option<NetworkSpec>, Refusal> {
-    let Some(name) = request.option(NAME).and_then(Value::as_str) else {
-        return Ok(None);
-    };
-    let parse = |text: &str| boolean(text).ok_or_else(|| Refusal::NotBoolean(INTERNAL, text.to_owned()));
-    let internal = request.option(INTERNAL).and_then(Value::as_str);
-    Ok(Some(NetworkSpec {
-        name: name.parse()?,
-        subnet: None,
-        internal: internal.map(parse).transpose()?,
-    }))
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`. An empty value counts as true.
@@ -417,20 +341,6 @@ mod tests {
             Err(error.to_owned())
         );
         assert_eq!(read(&json!({GENERIC: null})), Ok(None));
-    }
-
-    #[test]
-    fn a_placeholder_of_an_earlier_pool_is_recognised() {
-        let networks = Networks::default();
-        for gateway in ["10.40.0.7", "10.40.0.8"] {
-            let mut known = Known::default();
-            known.add_subnet("10.40.0.0/13", gateway, &Value::Null);
-            networks.add(gateway, known);
-        }
-        let gateway = "10.40.0.7/13".parse().unwrap();
-        networks.mark_placeholder(gateway);
-        assert_eq!(networks.with_pool(Pool::Placeholder(gateway)).len(), 1);
-        assert!(!networks.get("10.40.0.8").unwrap().is_named());
     }
 
     #[test]

@@ -17,6 +17,9 @@ pub struct PluginRecord {
     pub docker: String,
     /// Driver of the Docker network `weave`; empty if there is none.
     pub driver: String,
+    /// IPAM driver for the bridges of named networks; empty if there is none.
+    #[serde(default)]
+    pub bridge_ipam: String,
     /// Socket files that the daemon has created.
     pub sockets: Vec<PathBuf>,
 }
@@ -62,6 +65,7 @@ mod tests {
         let record = PluginRecord {
             docker: "unix:///d".to_owned(),
             driver: "weavemesh".to_owned(),
+            bridge_ipam: "weave".to_owned(),
             sockets: vec!["/s".into()],
         };
         record.write(dir.path()).unwrap();

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Refusal;
 use super::backend::Backend;
-use super::driver::{Driver, Plugin};
+use super::driver::{Driver, IpamDriver, Plugin};
 use super::ipam::Pool;
 
 const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
@@ -203,7 +203,9 @@ async fn call<B: Backend>(
     let default = || backend.default_subnet().ok_or(Refusal::NoAllocation);
     let done = |()| json!({});
     Ok(Some(match path.split_once('.').unwrap_or_default() {
-        ("/Plugin", "Activate") if driver.ipam => json!({"Implements": ["NetworkDriver", "IpamDriver"]}),
+        ("/Plugin", "Activate") if driver.ipam.is_some() => {
+            json!({"Implements": ["NetworkDriver", "IpamDriver"]})
+        }
         ("/Plugin", "Activate") => json!({"Implements": ["NetworkDriver"]}),
         ("/NetworkDriver", call) => match call {
             "GetCapabilities" => json!({"Err": "", "Scope": driver.scope.as_str(), "ConnectivityScope": ""}),
@@ -224,20 +226,26 @@ async fn call<B: Backend>(
             "Leave" => plugin.leave(&request()?.endpoint_id).map(done).await,
             _ => return Ok(None),
         },
-        ("/IpamDriver", call) if driver.ipam => match call {
+        ("/IpamDriver", "GetDefaultAddressSpaces") if driver.ipam.is_some() => {
+            json!({"Error": "", "LocalDefaultAddressSpace": "weavelocal", "GlobalDefaultAddressSpace": "weaveglobal"})
+        }
+        ("/IpamDriver", call) if driver.ipam == Some(IpamDriver::Bridge) => {
+            return plugin.call_bridge_ipam(call, body).await;
+        }
+        ("/IpamDriver", call) if driver.ipam == Some(IpamDriver::Mesh) => match call {
             // Allocated addresses survive a restart of Docker, so it need not repeat its requests.
             "GetCapabilities" => json!({"RequiresMACAddress": false, "RequiresRequestReplay": false}),
-            "GetDefaultAddressSpaces" => {
-                json!({"Error": "", "LocalDefaultAddressSpace": "weavelocal", "GlobalDefaultAddressSpace": "weaveglobal"})
-            }
             "RequestPool" => {
-                let pool = plugin.request_pool(&request()?).await?;
+                let pool = plugin.request_pool(&request()?)?;
                 let id = pool.to_string();
                 let subnet = pool.subnet().to_string();
-                let gateway = pool.gateway().to_string();
-                json!({"Error": "", "PoolID": id, "Pool": subnet, "Data": {"com.docker.network.gateway": gateway}})
+                // With the subnet's own address as the gateway, Docker allocates none for that.
+                json!({"Error": "", "PoolID": id, "Pool": subnet, "Data": {"com.docker.network.gateway": subnet}})
             }
-            "ReleasePool" => plugin.release_pool(&request()?.pool_id).map(done).await,
+            "ReleasePool" => {
+                plugin.release_pool(&request()?.pool_id);
+                json!({})
+            }
             "RequestAddress" => {
                 let Request { pool_id, address, .. } = request()?;
                 let pool = Pool::from_id(&pool_id, default()?)?;

@@ -11,6 +11,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 use weave_api_types::Notice;
 use weave_endpoints::{Endpoints, Error, Record, Runtime};
+use weave_linux::named_bridge::veth;
 use weave_linux::plugin_pair;
 use weave_node::RequestError;
 use weave_types::address::{Address, Cidr};
@@ -83,6 +84,7 @@ impl Plugin<Endpoints> {
         }
         let containers: Vec<Value> = client::get(&self.docker, "/containers/json").await?;
         let mut members = members(&containers);
+        self.rename_bridged(&mut members);
         for gone in cut_off.extract_if(.., |id| !members.contains_key(id)) {
             notices::set(&gone, None);
         }
@@ -110,6 +112,22 @@ impl Plugin<Endpoints> {
         Ok(())
     }
 
+    /// Gives the endpoints on Docker's bridges the IDs that their ports have.
+    fn rename_bridged(&self, members: &mut BTreeMap<String, Member>) {
+        for (id, member) in std::mem::take(members) {
+            let is_bridged = self
+                .networks
+                .get(&member.network_id)
+                .is_some_and(|known| known.is_bridge());
+            let id = if is_bridged {
+                veth::endpoint_id(member.address.addr.into())
+            } else {
+                id
+            };
+            members.insert(id, member);
+        }
+    }
+
     /// Returns why an endpoint must be cut off. That cannot be undone, so a failure that may pass is no reason. `owned` has
     /// the addresses that are allocated on this host.
     async fn fault(&self, id: &str, member: &Member, owned: &BTreeSet<Address>) -> Option<Refusal> {
@@ -118,7 +136,7 @@ impl Plugin<Endpoints> {
         let known = self.networks.get(&member.network_id)?;
         match checked {
             Ok(()) => {}
-            Err(why @ Refusal::Overlap(_)) => return Some(why),
+            Err(why @ (Refusal::Overlap(_) | Refusal::SubnetOf(..))) => return Some(why),
             Err(why @ (Refusal::Outside(_) | Refusal::Named(RequestError::BadRequest(_)))) => {
                 let is_on_named = self.backend.networks().at(address.ip()).is_some();
                 return (is_on_named || was_isolated(&known)).then_some(why);

@@ -90,6 +90,7 @@ pub(super) fn bind(options: &PluginOptions) -> anyhow::Result<Vec<Socket>> {
         let mut driver = Driver::at(&path, has_ipam);
         if options.v2_multicast.is_some() {
             driver.scope = DriverScope::Global;
+            driver.ipam = None;
         }
         let key = Key::Plugin {
             path: path.clone(),
@@ -144,6 +145,7 @@ pub(super) async fn start(
         networks: Arc::clone(&containers.host.networks),
         changes: Default::default(),
         promised: Default::default(),
+        latest: Default::default(),
         v2_multicast: options.v2_multicast,
         containers: Some(containers),
     });
@@ -170,6 +172,7 @@ pub(super) async fn start(
     let record = PluginRecord {
         docker: settings.api.clone(),
         driver: mesh,
+        bridge_ipam: driver_name(options.socket.as_deref()),
         sockets: files,
     };
     if let Err(error) = record.write(&paths.run_dir) {

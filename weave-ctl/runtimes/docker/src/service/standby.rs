@@ -156,6 +156,7 @@ pub async fn serve(
             networks: Arc::new(Networks::load(data_dir.join(FILE_NAME))),
             changes: Default::default(),
             promised: Default::default(),
+            latest: Default::default(),
             v2_multicast: None,
             containers: None,
         })

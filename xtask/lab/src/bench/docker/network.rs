@@ -137,13 +137,13 @@ fn start_engine(host: &Host, outside: IpAddr) -> Result<Engine<'_>> {
 /// Forms a cluster of two engines, and creates the network.
 fn connect(kind: Kind, first: &Engine<'_>, second: &Engine<'_>) -> Result<()> {
     let address = first.host().address().to_string();
-    let (driver, creators) = match kind {
-        Kind::Bridge => ("bridge", vec![first, second]),
+    let (create, creators) = match kind {
+        Kind::Bridge => ("docker network create", vec![first, second]),
         Kind::Swarm => {
             first.sh(&format!("docker swarm init --advertise-addr {address}"))?;
             let token = first.sh("docker swarm join-token --quiet worker")?;
             second.sh(&format!("docker swarm join --token {} {address}", token.trim()))?;
-            ("overlay --attachable", vec![first])
+            ("docker network create --driver overlay --attachable", vec![first])
         }
         Kind::Weave | Kind::Trusted => {
             start_weave(kind, first, second.host(), &["init"])?;
@@ -151,11 +151,11 @@ fn connect(kind: Kind, first: &Engine<'_>, second: &Engine<'_>) -> Result<()> {
                 .weave(&["invite", "--token-only", "--address", &address])?
                 .ok()?;
             start_weave(kind, second, first.host(), &["join", token.trim()])?;
-            ("weavemesh --ipam-driver weavemesh", vec![first, second])
+            ("weave-ctl network create", vec![first, second])
         }
     };
     for engine in creators {
-        engine.sh(&format!("docker network create --driver {driver} {NETWORK}"))?;
+        engine.sh(&format!("{create} {NETWORK}"))?;
     }
     Ok(())
 }

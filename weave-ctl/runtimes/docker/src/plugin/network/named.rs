@@ -2,12 +2,14 @@
 
 use hyper::Method;
 use serde::Deserialize;
-use serde_json::json;
-use weave_api_types::v1::networks::NetworkInfo;
+use serde_json::{Map, Value, json};
+use weave_api_types::v1::networks::{CreatedNetwork, NetworkInfo};
 use weave_types::address::Cidr;
 
 use super::{Network, delete, users};
 use crate::client::{self, DockerError};
+use crate::plugin::listing::BRIDGE;
+use crate::plugin::options::{MTU, TRUSTED_INTERFACES};
 use crate::plugin::record::PluginRecord;
 
 /// Network that Docker already has.
@@ -21,24 +23,29 @@ impl Existing {
     /// Returns why this is not weave's network of the same name; `None` if it is.
     #[must_use]
     pub fn mismatch(&self, plugin: &PluginRecord) -> Option<String> {
-        if self.network.driver != plugin.driver {
-            return Some(format!("has the driver {}", self.network.driver));
-        }
+        let driver = self.network.driver.as_str();
         let allocator = self.network.ipam["Driver"].as_str().unwrap_or_default();
-        if allocator != plugin.driver {
-            return Some(format!("has the IPAM driver {allocator}"));
+
+        let is_bridge = driver == BRIDGE && allocator == plugin.bridge_ipam;
+        let is_from_weave_net = driver == plugin.driver && allocator == plugin.driver;
+        if is_bridge || is_from_weave_net {
+            return None;
         }
-        let name = self.network.ipam["Options"]["name"].as_str()?;
-        (name != self.network.name).then(|| format!("stands for the network {name}"))
+
+        Some(match driver {
+            BRIDGE => "is a bridge that ends at this host".to_owned(),
+            _ if driver == plugin.driver => format!("has the IPAM driver {allocator}"),
+            _ => format!("has the driver {driver}"),
+        })
     }
 
-    /// Returns Docker's subnet if it has no address of `network`, as after a partition.
+    /// Returns Docker's subnet if it isn't that of `network`, as after a partition.
     #[must_use]
     pub fn other_subnet(&self, network: &NetworkInfo) -> Option<Cidr> {
         let text = self.network.ipam["Config"][0]["Subnet"].as_str()?;
         let own: Cidr = text.parse().ok()?;
-        // A single address is a placeholder, which says nothing about the subnet.
-        (own.prefix_len < 32 && !own.range().overlaps(network.subnet?.range())).then_some(own)
+
+        (own != network.subnet?).then_some(own)
     }
 
     /// Removes the network unless containers refer to it, running or not. Returns their IDs.
@@ -68,18 +75,35 @@ pub async fn find(plugin: &PluginRecord, name: &str) -> Result<Option<Existing>,
 ///
 /// # Errors
 /// If the engine refuses or is unreachable.
-pub async fn create(plugin: &PluginRecord, network: &NetworkInfo) -> Result<(), DockerError> {
+pub async fn create(plugin: &PluginRecord, created: &CreatedNetwork) -> Result<(), DockerError> {
+    let network = &created.network;
+
+    let mut subnets = vec![json!({"Subnet": network.subnet, "Gateway": network.gateway})];
+    subnets.extend(
+        created
+            .ipv6_subnet
+            .as_ref()
+            .map(|subnet| json!({"Subnet": subnet})),
+    );
+
     let request = json!({
         "Name": network.name,
         "CheckDuplicate": true,
-        "Driver": plugin.driver,
+        "Driver": BRIDGE,
         "Internal": network.internal,
-        "IPAM": {
-            "Driver": plugin.driver,
-            // Docker accepts `--ip` only on a network whose subnet was given.
-            "Config": [{"Subnet": network.subnet}],
-            "Options": {"name": network.name, "internal": network.internal.to_string()},
-        },
+        "EnableIPv6": created.ipv6_subnet.is_some(),
+        "IPAM": {"Driver": plugin.bridge_ipam, "Config": subnets},
+        "Options": bridge_options(created),
     });
+
     client::send(&plugin.docker, Method::POST, "/networks/create", Some(&request)).await
+}
+
+/// Returns the options that Docker's bridge needs for a named network.
+#[must_use]
+pub fn bridge_options(created: &CreatedNetwork) -> Map<String, Value> {
+    Map::from_iter([
+        (MTU.to_owned(), created.mtu.to_string().into()),
+        (TRUSTED_INTERFACES.to_owned(), created.weave_bridge.clone().into()),
+    ])
 }

@@ -37,12 +37,19 @@ impl Backend for RecordingBackend {
         Some("10.32.0.0/12".parse().unwrap())
     }
 
+    fn networks(&self) -> Arc<weave_types::network::Networks> {
+        let pool = "10.40.0.0/13".parse().ok();
+
+        Arc::new(weave_types::network::Networks::new(pool, None, Vec::new()))
+    }
+
     async fn hold(&self, spec: NetworkSpec) -> Result<Network, Refusal> {
         self.record(format!("hold {}", spec.name));
         Ok(Network {
             name: spec.name,
             subnet: spec.subnet.unwrap(),
             internal: false,
+            gateway: None,
         })
     }
 
@@ -80,6 +87,7 @@ fn plugin(backend: RecordingBackend) -> impl Fn() -> Arc<Plugin<RecordingBackend
         networks: Arc::new(Networks::default()),
         changes: Default::default(),
         promised: Default::default(),
+        latest: Default::default(),
         v2_multicast: None,
         containers: None,
     });
@@ -91,7 +99,7 @@ fn mesh() -> Router {
     let driver = Driver {
         name: "weavemesh".to_owned(),
         scope: DriverScope::Local,
-        ipam: true,
+        ipam: Some(IpamDriver::Mesh),
     };
     router(plugin(RecordingBackend::default()), driver)
 }
@@ -196,7 +204,7 @@ async fn addresses_are_claimed_allocated_and_released() {
     let driver = Driver {
         name: "weavemesh".to_owned(),
         scope: DriverScope::Local,
-        ipam: true,
+        ipam: Some(IpamDriver::Mesh),
     };
     let router = router(plugin(backend.clone()), driver);
     let pool = "weave-10.32.0.0/16-10.32.7.0/24";
@@ -275,7 +283,7 @@ async fn a_driver_without_ipam_has_no_ipam_calls() {
     let driver = Driver {
         name: "weave".to_owned(),
         scope: DriverScope::Global,
-        ipam: false,
+        ipam: None,
     };
     let router = router(plugin(RecordingBackend::default()), driver);
     let activated = send_request(&router, "/Plugin.Activate", "").await;
@@ -297,24 +305,36 @@ async fn a_driver_without_ipam_has_no_ipam_calls() {
 }
 
 #[tokio::test]
-async fn a_failed_creation_leaves_no_holder_and_no_address() {
+async fn a_bridge_needs_a_subnet_that_a_named_network_can_have() {
     let backend = RecordingBackend::default();
-    let router = router(
-        plugin(backend.clone()),
-        Driver::at("weavemesh.sock".as_ref(), true),
-    );
-    let pool = r#"{"Pool":"10.40.0.0/24","Options":{"name":"shop"}}"#;
+    let router = router(plugin(backend), Driver::at("weave.sock".as_ref(), false));
+
+    for (pool, advice) in [
+        ("", "needs its subnet"),
+        ("10.32.0.0/24", "no named network can have"),
+    ] {
+        let body = json!({"Pool": pool}).to_string();
+        let (_, text) = send_request(&router, "/IpamDriver.RequestPool", &body).await;
+
+        assert!(text.contains(advice), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn the_creation_of_a_bridge_takes_no_network_and_no_address() {
+    let backend = RecordingBackend::default();
+    let router = router(plugin(backend.clone()), Driver::at("weave.sock".as_ref(), false));
+    let pool = r#"{"Pool":"10.40.0.0/24"}"#;
     let gateway = r#"{"PoolID":"weave-10.40.0.0/24-10.40.0.0/24","Address":"10.40.0.1"}"#;
     for (call, body) in [
         ("RequestPool", pool),
         ("RequestAddress", gateway),
-        ("ReleaseAddress", gateway),
         ("ReleasePool", gateway),
     ] {
         let (status, text) = send_request(&router, &format!("/IpamDriver.{call}"), body).await;
         assert_eq!(status, 200, "{call}: {text}");
     }
-    assert_eq!(backend.calls(), ["hold shop", "release shop"]);
+    assert_eq!(backend.calls(), [""; 0]);
 }
 
 #[tokio::test]

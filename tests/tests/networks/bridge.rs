@@ -1,0 +1,311 @@
+//! Compares a named network with an ordinary bridge on the same engine (control.md 4.12).
+//!
+//! Each observation is a text in which the addresses and IDs are replaced by their roles, so both networks must give the same.
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use weave_tests::echo::{Client, Protocol, Server, check_closed};
+use weave_tests::engine::Engine;
+use weave_tests::lab::{Host, Plan, Underlay, netns};
+use weave_tests::process::{LIMIT, wait_for};
+
+/// Port of the servers in the containers, on the host and outside.
+const PORT: u16 = 80;
+const DISCOVERY_PORT: u16 = 5353;
+/// Group of mDNS, which is never routed.
+const LOCAL_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
+/// Group of SSDP.
+const SITE_GROUP: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
+
+/// Docker network under test, with the containers `NAME-web` and `NAME-peer`.
+struct Subject<'a> {
+    engine: &'a Engine<'a>,
+    outside: &'a Host,
+    name: &'static str,
+    /// Port of the host at which `web` is published, for TCP and UDP.
+    published: u16,
+}
+
+/// Running container of a [`Subject`].
+struct Member {
+    name: String,
+    netns: String,
+    address: Ipv4Addr,
+    gateway: Ipv4Addr,
+    details: Value,
+    _server: Server,
+}
+
+impl Subject<'_> {
+    fn run(&self, role: &str, options: &str) -> Result<Member> {
+        let network = self.name;
+        self.engine.sh(&format!(
+            "docker run -d --name {network}-{role} --hostname {role} --net {network} --stop-signal KILL {options} box sleep 9999"
+        ))?;
+
+        self.find(role)
+    }
+
+    fn find(&self, role: &str) -> Result<Member> {
+        let name = format!("{}-{role}", self.name);
+        let printed = self.engine.sh(&format!(
+            "docker inspect --format '{{{{json .NetworkSettings}}}}' {name}"
+        ))?;
+        let details: Value = serde_json::from_str(&printed)?;
+
+        let endpoint = &details["Networks"][self.name];
+        let netns = self.engine.netns_of(&name)?;
+
+        Ok(Member {
+            address: endpoint["IPAddress"].as_str().context("no address")?.parse()?,
+            gateway: endpoint["Gateway"].as_str().context("no gateway")?.parse()?,
+            _server: Server::start(&netns, PORT, "container")?,
+            name,
+            netns,
+            details,
+        })
+    }
+
+    fn frontend(&self) -> Result<SocketAddr> {
+        Ok((self.engine.host().ipv4()?, self.published).into())
+    }
+
+    /// Makes all observations. Whatever a user can rely on with a bridge fails at once.
+    fn observe(&self) -> Result<Vec<String>> {
+        let port = self.published;
+        let web = self.run("web", &format!("-p {port}:{PORT} -p {port}:{PORT}/udp"))?;
+        let peer = self.run("peer", "")?;
+
+        let mut facts = self.describe(&web)?;
+        facts.extend(self.clients_of(&web, &peer)?);
+
+        check_discovery(&web, &peer).context("discovery")?;
+        self.check_host_firewall(&web).context("the host's firewall")?;
+        self.check_own_firewall(&web)
+            .context("the container's firewall")?;
+        self.check_udp_after_restart(web).context("a restart")?;
+        self.check_macvlan().context("macvlan")?;
+
+        Ok(facts)
+    }
+
+    /// Returns what a container sees of itself, and what Docker says about it.
+    fn describe(&self, member: &Member) -> Result<Vec<String>> {
+        let name = &member.name;
+        let script = format!(
+            "docker exec {name} sh -c 'ip -4 -o address | busybox cut -d\" \" -f2-7; ip route; busybox cat /etc/hosts'; docker port {name}"
+        );
+        let mut lines: Vec<String> = self.engine.sh(&script)?.lines().map(str::to_owned).collect();
+
+        let endpoint = member.details["Networks"][self.name]
+            .as_object()
+            .context("no endpoint")?;
+        let is_set = |value: &Value| !value.is_null() && *value != "" && *value != 0;
+        lines.extend(
+            endpoint
+                .iter()
+                .map(|(key, value)| format!("{key} is set: {}", is_set(value))),
+        );
+
+        let subnet = Ipv4Addr::from_bits(member.gateway.to_bits() - 1);
+        let roles = [
+            (member.address.to_string(), "OWN"),
+            (member.gateway.to_string(), "GATEWAY"),
+            (subnet.to_string(), "SUBNET"),
+            (self.published.to_string(), "PUBLISHED"),
+        ];
+
+        Ok(lines.iter().map(|line| with_roles(line, &roles)).collect())
+    }
+
+    /// Returns the address that each server sees, for the ways between a container, its host and the outside.
+    fn clients_of(&self, web: &Member, peer: &Member) -> Result<Vec<String>> {
+        let host = self.engine.host();
+        let direct = SocketAddr::from((web.address, PORT));
+        let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, self.published));
+
+        let ways = [
+            ("neighbour", peer.netns.as_str(), direct, "container"),
+            ("host", host.netns(), direct, "container"),
+            ("host by loopback", host.netns(), loopback, "container"),
+            ("outside", self.outside.netns(), self.frontend()?, "container"),
+            ("hairpin", &peer.netns, self.frontend()?, "container"),
+            ("own hairpin", &web.netns, self.frontend()?, "container"),
+            ("gateway", &web.netns, (web.gateway, PORT).into(), "host"),
+            (
+                "outbound",
+                &web.netns,
+                (self.outside.ipv4()?, PORT).into(),
+                "outside",
+            ),
+        ];
+        let roles = [
+            (web.address.to_string(), "WEB"),
+            (peer.address.to_string(), "PEER"),
+            (web.gateway.to_string(), "GATEWAY"),
+        ];
+
+        let mut facts = Vec::new();
+        for (way, from, to, server) in ways {
+            let client = Client::reach(from, Protocol::Tcp, to, server).context(way)?;
+            facts.push(with_roles(
+                &format!("{way}: {}", client.request()?.client),
+                &roles,
+            ));
+        }
+
+        Ok(facts)
+    }
+
+    fn check_host_firewall(&self, web: &Member) -> Result<()> {
+        let outside = SocketAddr::from((self.outside.ipv4()?, PORT));
+        let address = web.address;
+
+        self.engine.sh(&format!(
+            "iptables -I DOCKER-USER -s {address} -m conntrack --ctstate NEW -j DROP
+             iptables -I DOCKER-USER -d {address} -m conntrack --ctstate NEW -j DROP"
+        ))?;
+        check_closed(&[
+            (&web.netns, &[outside]),
+            (self.outside.netns(), &[self.frontend()?]),
+        ])?;
+
+        self.engine
+            .sh("iptables -D DOCKER-USER 1; iptables -D DOCKER-USER 1")?;
+        Ok(())
+    }
+
+    /// VPN clients accept only what arrives at `eth0` for the address that they find there.
+    fn check_own_firewall(&self, web: &Member) -> Result<()> {
+        let script = format!(
+            "iptables -A INPUT -i eth0 -d {} -j ACCEPT; iptables -P INPUT DROP",
+            web.address
+        );
+        netns::run_in(&web.netns, &["sh", "-ec", &script])?.ok()?;
+
+        Client::reach(self.outside.netns(), Protocol::Tcp, self.frontend()?, "container").map(drop)
+    }
+
+    /// A client that keeps its source port has an entry in the host's connection table, which Docker has to remove.
+    fn check_udp_after_restart(&self, web: Member) -> Result<()> {
+        let client = Client::reach(self.outside.netns(), Protocol::Udp, self.frontend()?, "container")?;
+        let name = web.name.clone();
+        drop(web);
+
+        // Another container takes the address, if the allocator hands that out again.
+        self.engine.sh(&format!("docker stop {name}"))?;
+        let _other = self.run("other", "")?;
+        self.engine.sh(&format!("docker start {name}"))?;
+
+        let _web = self.find("web")?;
+        client.wait_answer("container").map(drop)
+    }
+
+    /// A container that is also on the LAN must send its searches there.
+    fn check_macvlan(&self) -> Result<()> {
+        let name = format!("{}-peer", self.name);
+        self.engine.sh(&format!(
+            "docker network connect lan {name}; docker restart {name}"
+        ))?;
+
+        let route = self
+            .engine
+            .sh(&format!("docker exec {name} ip route get {SITE_GROUP}"))?;
+        ensure!(route.contains("src 198.18.7."), "{route}");
+
+        Ok(())
+    }
+}
+
+/// Replaces the words of a line that have a role.
+fn with_roles(line: &str, roles: &[(String, &str)]) -> String {
+    let role_of = |word| match roles.iter().find(|(text, _)| text == word) {
+        Some((_, role)) => *role,
+        None => word,
+    };
+    let words = line.split([' ', '\t', '/', ':']).filter(|word| !word.is_empty());
+
+    words.map(role_of).collect::<Vec<_>>().join(" ")
+}
+
+/// Checks that a socket without options for its interface reaches a neighbour by broadcast and by multicast.
+fn check_discovery(listener: &Member, sender: &Member) -> Result<()> {
+    let receiving = netns::inside(&listener.netns, || {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, DISCOVERY_PORT))?;
+        socket.join_multicast_v4(&LOCAL_GROUP, &Ipv4Addr::UNSPECIFIED)?;
+        socket.join_multicast_v4(&SITE_GROUP, &Ipv4Addr::UNSPECIFIED)?;
+        Ok(socket)
+    })?;
+    receiving.set_read_timeout(Some(Duration::from_millis(200)))?;
+
+    let sending = netns::inside(&sender.netns, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    sending.set_broadcast(true)?;
+
+    for destination in [Ipv4Addr::BROADCAST, LOCAL_GROUP, SITE_GROUP] {
+        wait_for(&format!("a datagram to {destination}"), LIMIT, || {
+            sending.send_to(&destination.octets(), (destination, DISCOVERY_PORT))?;
+
+            let mut payload = [0; 4];
+            let (_, source) = receiving.recv_from(&mut payload)?;
+            Ok((payload == destination.octets() && source.ip() == sender.address).then_some(()))
+        })?;
+    }
+
+    Ok(())
+}
+
+fn compare(name: &str, engine_options: &[&str]) {
+    let plan = Plan::members(2).without_firewall().underlay(Underlay::Ipv4);
+
+    plan.test(name, |lab| {
+        let (host, outside) = (lab.host(1)?, lab.host(2)?);
+        let _servers = [
+            Server::start(host.netns(), PORT, "host")?,
+            Server::start(outside.netns(), PORT, "outside")?,
+        ];
+
+        let engine = Engine::start_with_args(host, engine_options)?;
+        engine.launch(&[])?;
+        engine.sh("docker network create --subnet 172.22.1.0/24 plain
+             weave-ctl network create --subnet 172.22.2.0/24 shop
+             docker network create --driver macvlan --opt parent=eth0 --subnet 198.18.7.0/24 lan")?;
+
+        let mut observed = Vec::new();
+        for (name, published) in [("plain", 8081), ("shop", 8082)] {
+            let subject = Subject {
+                engine: &engine,
+                outside,
+                name,
+                published,
+            };
+            let mut facts = subject.observe().context(name)?;
+
+            // Without its proxy, Docker lets the server see a neighbour's own address, and weave that of the gateway.
+            facts.retain(|fact| engine_options.is_empty() || !fact.starts_with("hairpin"));
+            observed.push(facts.join("\n"));
+        }
+
+        ensure!(
+            observed[0] == observed[1],
+            "on a bridge:\n{}\n\non weave:\n{}",
+            observed[0],
+            observed[1]
+        );
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_named_network_behaves_as_a_bridge() {
+    compare("netbridge", &[]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_named_network_behaves_as_a_bridge_without_dockers_proxy() {
+    compare("netnoproxy", &["--userland-proxy=false"]);
+}

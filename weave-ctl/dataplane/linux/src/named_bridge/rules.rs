@@ -1,0 +1,64 @@
+//! The nftables table `inet weave-gateways`. It gives Docker's own rules the effect that they have on an ordinary bridge, and
+//! keeps the host from routing strangers into a network.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use weave_common::policy::mark::{ANSWER, Text};
+use weave_types::address::IpNetwork;
+
+use super::GROUP;
+use crate::firewall::managed::Tables;
+use crate::firewall::nft;
+use crate::{Mac, gwbridge, mac_text};
+
+const FAMILY: &str = "inet";
+const TABLE: &str = "weave-gateways";
+
+/// The table.
+pub const TABLES: Tables = Tables::new(&[(FAMILY, TABLE)]);
+
+/// Returns the script that replaces the table for gateways with these subnets; `None` if there are none.
+///
+/// `bridge` and `mac` are the name and the address of the weave bridge. `docker_bridge` is the name of Docker's default bridge.
+#[must_use]
+pub fn script(bridge: &str, mac: Mac, docker_bridge: &str, subnets: &BTreeSet<IpNetwork>) -> Option<String> {
+    if subnets.is_empty() {
+        return None;
+    }
+
+    // With br_netfilter, Docker would masquerade the frames that only cross the weave bridge, as they leave by another device than
+    // its own.
+    let mut untracked = format!(
+        "iifname != \"{bridge}\" return\nether daddr {} return\n",
+        mac_text(mac)
+    );
+    for subnet in subnets {
+        let _ = writeln!(
+            untracked,
+            "{} saddr {subnet} notrack",
+            nft::family(subnet.is_ipv6())
+        );
+    }
+
+    // Without its proxy, Docker relies on the bridge to translate the replies between neighbours, which never cross it here.
+    let hairpin = format!("iifgroup {GROUP:#x} oifgroup {GROUP:#x} ct status dnat masquerade\n");
+
+    // Docker relies on the policy of `FORWARD` before release 28, and has no rules for IPv6 before 27. Without this, a machine
+    // with a route to the subnet would reach the ports that aren't published, and containers those of the default network.
+    let answer = Text(ANSWER);
+    let routed = format!(
+        "oifgroup {GROUP:#x} ct direction reply ct status dnat meta priority set {answer}\n\
+         ct state established,related return\nct status dnat return\noifgroup {GROUP:#x} drop\n\
+         iifgroup {GROUP:#x} oifname {{ \"{docker_bridge}\", \"{}\" }} drop\n",
+        gwbridge::NAME
+    );
+
+    let deletion = nft::delete_table(FAMILY, TABLE);
+    Some(format!(
+        "{deletion}table {FAMILY} {TABLE} {{\n\
+         chain untracked {{\ntype filter hook prerouting priority -301; policy accept;\n{untracked}}}\n\
+         chain routed {{\ntype filter hook forward priority -1; policy accept;\n{routed}}}\n\
+         chain hairpin {{\ntype nat hook postrouting priority 101; policy accept;\n{hairpin}}}\n}}\n"
+    ))
+}

@@ -1,0 +1,72 @@
+//! Keeps the [rules for the gateways of named networks](weave_linux::named_bridge::rules).
+
+use std::collections::BTreeSet;
+
+use tokio::sync::{Mutex, watch};
+use weave_linux::NetError;
+use weave_linux::firewall::managed::ManagedTable;
+use weave_linux::named_bridge::rules;
+use weave_types::address::IpNetwork;
+
+use crate::Repairs;
+use crate::handle::Shared;
+
+/// The table, and the subnets that it is made from.
+pub(crate) struct GatewayRules {
+    /// `None` until the daemon knows its gateways. The table of an earlier daemon stays until then.
+    subnets: watch::Sender<Option<BTreeSet<IpNetwork>>>,
+    table: Mutex<ManagedTable>,
+}
+
+impl Default for GatewayRules {
+    fn default() -> Self {
+        Self {
+            subnets: watch::Sender::default(),
+            table: Mutex::new(ManagedTable::new(rules::TABLES)),
+        }
+    }
+}
+
+impl GatewayRules {
+    /// Sets the subnets of this host's gateways, without waiting for the firewall.
+    pub(crate) fn want(&self, subnets: BTreeSet<IpNetwork>) {
+        let wanted = Some(subnets);
+        if *self.subnets.borrow() != wanted {
+            self.subnets.send_replace(wanted);
+        }
+    }
+
+    /// Returns a receiver that is notified when [`Self::install`] has work to do.
+    pub(crate) fn changes(&self) -> watch::Receiver<Option<BTreeSet<IpNetwork>>> {
+        self.subnets.subscribe()
+    }
+
+    /// Writes the table, unless it is known to be current.
+    pub(crate) async fn install(&self, host: &Shared) -> Result<(), NetError> {
+        let mut table = self.table.lock().await;
+        let Some(subnets) = self.subnets.borrow().clone() else {
+            return Ok(());
+        };
+
+        let bridge = host.nl.link(&host.config.options.weave_bridge).await?;
+        let script = rules::script(
+            &bridge.name,
+            bridge.mac.unwrap_or_default(),
+            &host.config.options.docker_bridge,
+            &subnets,
+        );
+
+        table.set(host.nl.ns(), script).await.map(drop)
+    }
+
+    /// Writes the table again if another program has changed it.
+    pub(crate) async fn repair(&self, host: &Shared, repairs: &mut Repairs) {
+        if let Some(result) = self.table.lock().await.repair(host.nl.ns()).await {
+            repairs.add(
+                "rules",
+                "the firewall rules of Docker's bridges had been changed",
+                result,
+            );
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Finds the containers that Docker is starting on a network. It doesn't tell an IPAM driver which one asks for an address.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use memchr::memmem;
+
+use super::{CONFIG, database};
+use crate::DockerContainer;
+
+/// Directory in which Docker mounts network namespaces, unless it has the option `exec-root`.
+const NAMESPACE_DIRECTORY: &str = "/var/run/docker/netns";
+/// Tables of the host's mounts, and of those that the daemon sees.
+const MOUNT_TABLES: [&str; 2] = ["/proc/1/mountinfo", "/proc/self/mountinfo"];
+/// Number of characters of a sandbox's ID in the name of its file.
+const KEY_LENGTH: usize = 12;
+
+/// Docker network whose containers are wanted.
+#[derive(Clone, Debug)]
+pub(crate) struct NetworkFilter {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    /// IDs of containers that have their endpoint already.
+    pub(crate) connected: BTreeSet<String>,
+}
+
+/// Returns the containers of a network that have a namespace, but don't run yet. Their `netns_path` is set.
+///
+/// Blocks while it reads the files below the engine's data directory `root`.
+pub(crate) fn with_namespace(root: &Path, network: &NetworkFilter) -> Result<Vec<DockerContainer>> {
+    let mut found = Vec::new();
+
+    for (id, path) in namespaces(root)? {
+        if let Some(container) = waiting(&root.join("containers").join(id), network) {
+            found.push(DockerContainer {
+                netns_path: path,
+                ..container
+            });
+        }
+    }
+
+    Ok(found)
+}
+
+/// Returns all containers of a network that don't run. Blocks as [`with_namespace`] does.
+pub(crate) fn stopped(root: &Path, network: &NetworkFilter) -> Result<Vec<DockerContainer>> {
+    let entries = fs::read_dir(root.join("containers")).context("cannot list Docker's containers")?;
+
+    Ok(entries
+        .flatten()
+        .filter_map(|entry| waiting(&entry.path(), network))
+        .collect())
+}
+
+/// Returns the path of each mounted network namespace, by the ID of its container.
+pub(crate) fn namespaces(root: &Path) -> Result<BTreeMap<String, String>> {
+    let mounted = mounted_namespaces();
+    let mut paths = BTreeMap::new();
+
+    // A concurrent write can hide an entry from one reading.
+    for _ in 0..database::ATTEMPTS {
+        let owners = database::sandbox_owners(root).context("cannot read Docker's database")?;
+        let mut is_complete = true;
+
+        for (key, path) in &mounted {
+            match owners.get(key) {
+                Some(container) => drop(paths.insert(container.clone(), path.clone())),
+                None => is_complete = false,
+            }
+        }
+
+        if is_complete {
+            break;
+        }
+    }
+
+    Ok(paths)
+}
+
+/// Returns the path at which Docker is going to mount the namespace of the sandbox with this ID.
+pub(crate) fn namespace_path(sandbox: &str) -> String {
+    let other = mounted_namespaces().into_values().next().map(PathBuf::from);
+    let directory = other.as_deref().and_then(Path::parent);
+    let directory = directory.unwrap_or(Path::new(NAMESPACE_DIRECTORY));
+
+    format!("{}/{sandbox:.KEY_LENGTH$}", directory.display())
+}
+
+/// Describes the container with this directory, if it is on the network and lacks its endpoint because it doesn't run.
+fn waiting(directory: &Path, network: &NetworkFilter) -> Option<DockerContainer> {
+    if network.connected.contains(directory.file_name()?.to_str()?) {
+        return None;
+    }
+
+    // Most containers are on other networks, and need not be parsed. A user may have named the network by a short ID.
+    let text = fs::read(directory.join(CONFIG)).ok()?;
+    let quoted_id = format!("\"{:.4}", network.id);
+    let mentions = |word: &str| memmem::find(&text, word.as_bytes()).is_some();
+    if !mentions(&network.name) && !mentions(&quoted_id) {
+        return None;
+    }
+
+    let container = super::description(directory)?;
+    let is_member = container
+        .endpoints
+        .iter()
+        .any(|endpoint| endpoint.is_on(&network.id, &network.name));
+    let is_running = container.open(&container.name).is_ok();
+
+    (is_member && !is_running).then_some(container)
+}
+
+/// Returns the paths of the namespaces that Docker has mounted, by their file names.
+fn mounted_namespaces() -> BTreeMap<String, String> {
+    let mut mounted = BTreeMap::new();
+
+    for table in MOUNT_TABLES {
+        let text = fs::read_to_string(table).unwrap_or_default();
+        for (key, path) in text.lines().filter_map(sandbox_mount) {
+            mounted.insert(key.to_owned(), path.to_owned());
+        }
+    }
+
+    mounted
+}
+
+/// Returns the file name and the path of a namespace of Docker in one line of `mountinfo` (proc_pid_mountinfo(5)).
+fn sandbox_mount(line: &str) -> Option<(&str, &str)> {
+    let mut fields = line.split(' ').skip(3);
+    let is_namespace = fields.next()?.starts_with("net:");
+    let path = fields.next()?;
+
+    let (_, key) = path.rsplit_once("/netns/")?;
+    let is_key = key.len() == KEY_LENGTH && key.bytes().all(|byte| byte.is_ascii_hexdigit());
+
+    (is_namespace && is_key).then_some((key, path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_dockers_namespaces_are_taken_from_the_mounts() {
+        let line = |root: &str, path: &str| format!("612 29 0:4 {root} {path} rw shared:322 - nsfs nsfs rw");
+
+        let docker = line("net:[4026532633]", "/run/docker/netns/0123456789ab");
+        assert_eq!(
+            sandbox_mount(&docker),
+            Some(("0123456789ab", "/run/docker/netns/0123456789ab"))
+        );
+
+        for other in [
+            line("net:[4026531840]", "/run/docker/netns/default"),
+            line("net:[4026532633]", "/run/netns/cni-0123456789ab"),
+            line("/", "/srv/netns/0123456789ab"),
+        ] {
+            assert_eq!(sandbox_mount(&other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,369 @@
+//! Executes the steps that only a start on a named network has.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use weave_containers::{AddressRequest, ContainerId, Refusal, StartingContainer};
+use weave_endpoints::{Endpoints, Record, Request, Runtime, Slot, Wanted};
+use weave_linux::container_guard::Guard;
+use weave_linux::link::Link;
+use weave_linux::named_bridge::veth;
+use weave_linux::netns::HOST_ROOT;
+use weave_linux::{Mac, Netlink, Netns, plugin_pair};
+use weave_names::containers::Asker;
+use weave_types::address::Cidr;
+
+use super::DockerHost;
+use crate::DockerContainer;
+use crate::inspect::NetworkEndpoint;
+use crate::internals;
+use crate::internals::starting::{self, NetworkFilter};
+use crate::plugin::options::Known;
+
+/// Interval at which Docker's progress is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Time within which Docker makes the veth and gives it to a container. After that, the container's first update adopts it.
+const VETH_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What the steps of one start on a named network share.
+#[derive(Clone)]
+pub(super) struct Adoption {
+    host: Arc<DockerHost>,
+    request: AddressRequest,
+    network: Known,
+    /// The engine's data directory.
+    data_root: PathBuf,
+    /// Interface index of Docker's bridge.
+    bridge: u32,
+    /// Lock of the network, until the veth is claimed. Docker makes one endpoint of a network at a time, so the next veth is
+    /// this endpoint's as long as no other request gets its answer.
+    turn: Option<Arc<Slot>>,
+    /// Interface indices of the veths that were on the bridge before.
+    earlier_veths: BTreeSet<u32>,
+    /// Containers that have a namespace, and don't run yet.
+    starting: Vec<Candidate>,
+    veth: Option<Link>,
+}
+
+/// Container that may be the one that asks.
+#[derive(Clone)]
+struct Candidate {
+    container: DockerContainer,
+    facts: StartingContainer,
+    ns: Netns,
+}
+
+/// Returns the key of the DNS server that a container has until it has an endpoint.
+pub(super) fn starting_key(container: &str) -> String {
+    format!("starting:{container}")
+}
+
+/// Waits until no other endpoint of the network with this subnet looks for its veth.
+pub(super) async fn take_turn(endpoints: &Endpoints, subnet: Cidr) -> Slot {
+    endpoints.lock(&format!("veths:{}", subnet.network())).await
+}
+
+/// Moves Docker's veth to the weave bridge, as the port for these addresses. Returns once the port has its rules, and is up.
+pub(super) async fn adopt(
+    endpoints: &Endpoints,
+    veth: Link,
+    address: Cidr,
+    mac: Mac,
+    container: weave_endpoints::Container,
+) -> Result<(), weave_endpoints::Error> {
+    let port = plugin_pair::port(&veth::endpoint_id(address.addr.into()));
+
+    let mut slot = endpoints.lock(&port).await;
+
+    // A start and an update may both get here.
+    if slot.port().await?.is_some_and(|port| port.index == veth.index) {
+        return Ok(());
+    }
+
+    // If the release of the address was missed, its previous endpoint still has a record.
+    if slot.record().is_some() {
+        slot.detach(None).await?;
+        slot = endpoints.lock(&port).await;
+    }
+
+    let mut record = Record {
+        runtime: Runtime::Plugin,
+        port,
+        container,
+        ..Record::default()
+    };
+    record.interface.mac = Some(mac);
+
+    let request = Request {
+        veth: Some(veth),
+        wanted: vec![Wanted::Exact(address.into())],
+        ..record.into()
+    };
+    slot.attach(request).await?.log();
+
+    Ok(())
+}
+
+impl Adoption {
+    pub(super) fn new(host: Arc<DockerHost>, request: AddressRequest) -> Self {
+        Self {
+            network: host.networks.get(&request.network_id).unwrap_or_default(),
+            host,
+            request,
+            data_root: PathBuf::new(),
+            bridge: 0,
+            turn: None,
+            earlier_veths: BTreeSet::new(),
+            starting: Vec::new(),
+            veth: None,
+        }
+    }
+
+    pub(super) fn address(&self) -> Cidr {
+        self.request.address
+    }
+
+    fn netlink(&self) -> &Netlink {
+        self.host.endpoints.netlink()
+    }
+
+    pub(super) async fn open_gateway(&mut self) -> Result<()> {
+        let turn = take_turn(&self.host.endpoints, self.request.address).await;
+        self.turn = Some(Arc::new(turn));
+
+        self.bridge = self.host.open_gateway(self.request.address).await?.index;
+
+        let earlier = veth::waiting(self.netlink(), self.bridge).await?;
+        self.earlier_veths = earlier.iter().map(|veth| veth.index).collect();
+
+        Ok(())
+    }
+
+    async fn filter(&self) -> NetworkFilter {
+        let subnet = self.request.address.network().range();
+        let is_member = |record: &Record| {
+            weave_types::address::ipv4(&record.networks()).any(|own| subnet.contains(own.addr))
+                && veth::is_adopted(&record.port)
+        };
+        let records = self.host.endpoints.records(is_member).await;
+
+        // A record outlives its port if the release of its address was missed.
+        let ports = self
+            .netlink()
+            .links_where(|port| veth::is_adopted(&port.name))
+            .await;
+        let ports: BTreeSet<String> = ports.into_iter().flatten().map(|port| port.name).collect();
+        let connected = records.into_iter().filter(|record| ports.contains(&record.port));
+
+        NetworkFilter {
+            id: self.request.network_id.clone(),
+            name: self.network.name.clone().unwrap_or_default(),
+            connected: connected.map(|record| record.container.id).collect(),
+        }
+    }
+
+    pub(super) async fn find_starting(
+        &mut self,
+        data_roots: BTreeSet<PathBuf>,
+    ) -> Result<Vec<StartingContainer>> {
+        self.data_root = internals::current_data_root(data_roots, &self.host.docker).await?;
+
+        let (root, filter) = (self.data_root.clone(), self.filter().await);
+        let containers = spawn_blocking(move || starting::with_namespace(&root, &filter)).await??;
+
+        for container in containers {
+            // Docker may have given up on this one meanwhile.
+            if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &container.netns_path) {
+                let facts = self.facts_about(&container);
+                self.starting.push(Candidate { container, facts, ns });
+            }
+        }
+
+        Ok(self.starting.iter().map(|one| one.facts.clone()).collect())
+    }
+
+    /// Finds the containers without a namespace that Docker is starting, as far as they could be refused.
+    pub(super) async fn find_hidden(&self, is_api_serving: bool) -> Result<Vec<StartingContainer>> {
+        let (root, filter) = (self.data_root.clone(), self.filter().await);
+        let stopped = spawn_blocking(move || starting::stopped(&root, &filter)).await??;
+
+        let mut hidden = Vec::new();
+        for container in stopped {
+            let facts = self.facts_about(&container);
+            let is_visible = self.starting.iter().any(|one| one.container.id == container.id);
+            let could_be_refused = facts.needs_guard() || facts.objection.is_some();
+
+            // An engine that is starting restarts only the containers with a policy for that.
+            if could_be_refused && !is_visible && (is_api_serving || container.has_restart_policy) {
+                hidden.push(facts);
+            }
+        }
+
+        if is_api_serving && !hidden.is_empty() {
+            let ids = hidden.iter().map(|container| container.id.to_string());
+            let locked = internals::locked_among(&self.host.docker, ids.collect()).await;
+            hidden.retain(|container| locked.contains(container.id.as_str()));
+        }
+
+        Ok(hidden)
+    }
+
+    fn facts_about(&self, container: &DockerContainer) -> StartingContainer {
+        let mut described = weave_endpoints::Container {
+            name: container.name.clone(),
+            ..Default::default()
+        };
+
+        // Invalid labels count as unknown ones.
+        let _ = container.label(&mut described);
+        let workload = described.labels.as_ref().map(|labels| labels.workload.as_ref());
+        let policy = self.host.policy();
+        let is_limited = workload
+            .zip(policy.as_ref())
+            .is_some_and(|(workload, world)| world.limits_lookups_of(workload));
+        let is_restricted = policy.is_none_or(|world| world.enforced_on(workload).is_some());
+
+        StartingContainer {
+            id: ContainerId::new(&container.id),
+            name: container.name.clone(),
+            limits_lookups: container.is_sandbox() || is_limited,
+            is_restricted: container.is_sandbox() || is_restricted,
+            has_other_networks: container.endpoints.iter().any(|one| !self.is_weave_network(one)),
+            objection: self.objection_to(container),
+        }
+    }
+
+    fn is_weave_network(&self, endpoint: &NetworkEndpoint) -> bool {
+        let networks = self.host.networks.all();
+
+        networks
+            .iter()
+            .any(|(id, known)| endpoint.is_on(id, known.name.as_deref().unwrap_or_default()))
+    }
+
+    fn objection_to(&self, container: &DockerContainer) -> Option<Refusal> {
+        if let Some(service) = self.network.unplaced_service(&container.labels) {
+            return Some(Refusal::Unplaced(service.clone()));
+        }
+
+        let error = container.bandwidth().err()?;
+        Some(Refusal::Unlimited(error.to_string()))
+    }
+
+    /// Closes each container with rules. Network policy opens its interfaces once their ports have their filters.
+    pub(super) async fn guard_starting(&self) -> Result<()> {
+        for candidate in self.starting.iter().filter(|one| one.facts.is_restricted) {
+            let guard = Guard {
+                interfaces: BTreeSet::new(),
+                is_sandbox: candidate.container.is_sandbox(),
+                limits_lookups: candidate.facts.limits_lookups,
+            };
+            guard.create(&candidate.ns).await?;
+        }
+
+        Ok(())
+    }
+
+    pub(super) async fn serve_starting(&self) {
+        for Candidate { container, ns, .. } in &self.starting {
+            // The step that serves the container's own endpoint reports a failure.
+            let key = starting_key(&container.id);
+            let _ = self.host.dns.serve(&key, ns.clone(), Asker::Unknown).await;
+        }
+    }
+
+    pub(super) async fn claim_veth(&mut self) -> Result<()> {
+        let waited = timeout(VETH_TIMEOUT, self.wait_for_veth()).await;
+        let veth = waited.context("Docker has made no interface")??;
+
+        veth::hold(self.netlink(), &veth).await?;
+        self.veth = Some(veth);
+        self.turn = None;
+
+        Ok(())
+    }
+
+    async fn wait_for_veth(&self) -> Result<Link> {
+        loop {
+            let waiting = veth::waiting(self.netlink(), self.bridge).await?;
+
+            // Docker's last step with the host end is to set it up.
+            let is_new = |veth: &Link| veth.up && !self.earlier_veths.contains(&veth.index);
+            if let Some(veth) = waiting.into_iter().find(is_new) {
+                return Ok(veth);
+            }
+
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Describes the container that gets the veth. Its `netns_path` is set, but nothing may be mounted there yet.
+    pub(super) async fn find_owner(&mut self) -> Result<DockerContainer> {
+        let waited = timeout(VETH_TIMEOUT, self.wait_for_owner()).await;
+        self.starting.clear();
+
+        waited.context("Docker's files do not name the container")?
+    }
+
+    async fn wait_for_owner(&self) -> Result<DockerContainer> {
+        let index = self.veth.as_ref().context("the interface is unknown")?.index;
+
+        loop {
+            let Some(veth) = self.netlink().link_by_index(index).await? else {
+                bail!("Docker has removed the interface");
+            };
+
+            // Docker 28 moves the veth first, and saves the endpoint only when that has a carrier. Older engines do the opposite.
+            let owner = match veth.peer_nsid {
+                Some(nsid) => self.owner_of_namespace(nsid).await?,
+                None => self.saved_owner().await?,
+            };
+            if let Some(owner) = owner {
+                return Ok(owner);
+            }
+
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn owner_of_namespace(&self, nsid: i32) -> Result<Option<DockerContainer>> {
+        for candidate in &self.starting {
+            if self.netlink().nsid_of(&candidate.ns).await? == Some(nsid) {
+                return Ok(Some(candidate.container.clone()));
+            }
+        }
+
+        // The container runs already, or an older engine has been quicker than the daemon.
+        let root = self.data_root.clone();
+        for (id, path) in spawn_blocking(move || starting::namespaces(&root)).await?? {
+            if let Ok(ns) = Netns::open_below(Path::new(HOST_ROOT), &path)
+                && self.netlink().nsid_of(&ns).await? == Some(nsid)
+            {
+                return internals::container_in(self.data_root.clone(), id, path)
+                    .await
+                    .map(Some);
+            }
+        }
+
+        Ok(None)
+    }
+
+    async fn saved_owner(&self) -> Result<Option<DockerContainer>> {
+        let AddressRequest { address, mac, .. } = self.request;
+
+        internals::container_with(self.data_root.clone(), address, mac).await
+    }
+
+    /// Adopts the veth for its container.
+    pub(super) async fn adopt(&self, container: weave_endpoints::Container) -> Result<()> {
+        let veth = self.veth.clone().context("the interface is unknown")?;
+        let AddressRequest { address, mac, .. } = self.request;
+
+        Ok(adopt(&self.host.endpoints, veth, address, mac, container).await?)
+    }
+}
