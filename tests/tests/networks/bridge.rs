@@ -257,7 +257,7 @@ fn check_discovery(listener: &Member, sender: &Member) -> Result<()> {
     Ok(())
 }
 
-fn compare(name: &str, engine_options: &[&str]) {
+fn compare(name: &str, engine_options: &[&str], weave_options: &[&str]) {
     let plan = Plan::members(2).without_firewall().underlay(Underlay::Ipv4);
 
     plan.test(name, |lab| {
@@ -268,7 +268,7 @@ fn compare(name: &str, engine_options: &[&str]) {
         ];
 
         let engine = Engine::start_with_args(host, engine_options)?;
-        engine.launch(&[])?;
+        engine.launch(weave_options)?;
         engine.sh("docker network create --subnet 172.22.1.0/24 plain
              weave-ctl network create --subnet 172.22.2.0/24 shop
              docker network create --driver macvlan --opt parent=eth0 --subnet 198.18.7.0/24 lan")?;
@@ -301,11 +301,37 @@ fn compare(name: &str, engine_options: &[&str]) {
 #[test]
 #[ignore = "needs root"]
 fn a_named_network_behaves_as_a_bridge() {
-    compare("netbridge", &[]);
+    compare("netbridge", &[], &[]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn a_named_network_behaves_as_a_bridge_without_dockers_proxy() {
-    compare("netnoproxy", &["--userland-proxy=false"]);
+    compare("netnoproxy", &["--userland-proxy=false"], &[]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_named_network_behaves_as_a_bridge_without_the_fast_path() {
+    compare("netsleeve", &[], &["--no-fastdp"]);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn dockers_bridge_is_not_taken_for_a_foreign_network() {
+    Plan::mesh(1).test("netown", |lab| {
+        let engine = Engine::start(lab.host(1)?)?;
+        engine.sh("weave-ctl init --no-restart
+             weave-ctl network create shop
+             docker network create --ipam-driver weave --subnet 10.41.0.0/24 own")?;
+
+        wait_for("both networks", LIMIT, || {
+            Ok((engine.host().report()?.networks.len() == 2).then_some(()))
+        })?;
+        let findings = engine.weave(&["doctor"])?.findings()?;
+        ensure!(!findings.contains("route-overlap"), "{findings}");
+
+        engine.sh("weave-ctl network rm own; weave-ctl reset; weave-ctl init --no-restart")?;
+        Ok(())
+    });
 }

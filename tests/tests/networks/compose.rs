@@ -114,6 +114,11 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
             "! docker compose -p staging up -d",
             &["its own 'weave compose setup'"],
         )?;
+        expect(
+            one,
+            "! weave-ctl compose -p staging setup db",
+            &["set up for the project shop"],
+        )?;
         write_file(one, "staging", "compose.yaml", FILE)?;
         in_project(one, "staging", "weave-ctl compose setup db; docker compose up -d")?;
         wait_for("an internal network for each project name", LIMIT, || {

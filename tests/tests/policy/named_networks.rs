@@ -126,6 +126,12 @@ fn rules_hold_at_the_gateway_of_a_named_network() {
     });
 }
 
+fn send_to_gateway(netns: &str) -> Result<usize> {
+    netns::inside(netns, || {
+        Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(b"!", "172.22.1.1:9000")?)
+    })
+}
+
 #[test]
 #[ignore = "needs root"]
 fn an_interface_that_is_left_on_dockers_bridge_reaches_nothing() {
@@ -152,15 +158,20 @@ fn an_interface_that_is_left_on_dockers_bridge_reaches_nothing() {
             "ip link add veth0123456 up master br-{id:.12} type veth peer name eth0 netns {stray}"
         ))?;
 
-        // Known MAC addresses save it from asking, which would go unanswered.
-        let script = "ip link set eth0 up; ip address add 172.22.1.250/24 dev eth0; ip route add default via 172.22.1.1
-             ip neighbour add 172.22.1.1 dev eth0 lladdr 02:77:ac:16:01:00";
+        let script = "ip link set eth0 up; ip address add 172.22.1.250/24 dev eth0; ip route add default via 172.22.1.1";
         netns::run_in(stray, &["sh", "-ec", script])?.ok()?;
-        host.sh("nft flush ruleset")?;
 
         let listener = netns::inside(host.netns(), || Ok(UdpSocket::bind("0.0.0.0:9000")?))?;
         listener.set_nonblocking(true)?;
-        netns::inside(stray, || Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(b"!", "172.22.1.1:9000")?))?;
+
+        // A bridge hands frames for the group of LLDP to its host at the port.
+        for mac in ["01:80:c2:00:00:0e", "02:77:ac:16:01:00"] {
+            netns::ip(&["-n", stray, "neighbour", "replace", "172.22.1.1", "dev", "eth0", "lladdr", mac])?;
+            send_to_gateway(stray)?;
+        }
+
+        host.sh("nft flush ruleset")?;
+        send_to_gateway(stray)?;
 
         check_closed(stray, &targets)?;
         ensure!(listener.recv(&mut [0]).is_err(), "a datagram has reached the host");

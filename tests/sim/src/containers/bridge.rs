@@ -65,6 +65,7 @@ impl Host {
         StartingContainer {
             id: container.id.clone(),
             name: container.id.to_string(),
+            gets_namespace_first: self.generation == Generation::Docker28,
             limits_lookups: container.is_sandbox,
             is_restricted: container.is_sandbox || (container.is_selected && self.has_policy),
             has_other_networks: container.has_other_network,

@@ -15,7 +15,7 @@ use weave_names::entry::{NameScope, Tags};
 use weave_names::zone::{self, Zone};
 use weave_types::Now;
 
-use super::engine::{Attachment, Generation, POLL, Phase};
+use super::engine::{Attachment, Generation, POLL, Phase, Port};
 use super::{Happening, Host};
 
 /// Time limit of a request to the engine's API.
@@ -138,10 +138,7 @@ impl Host {
 
         self.daemon().is_connected = true;
         let running = self.running_ids();
-        self.deliver(Event::EngineConnected {
-            running,
-            makes_namespace_first: self.generation == Generation::Docker28,
-        });
+        self.deliver(Event::EngineConnected { running });
     }
 
     pub(super) fn disconnect(&mut self) {
@@ -612,19 +609,21 @@ impl Host {
 
     fn change_run(&mut self, index: usize, step: &UpdateStep) {
         let container = &mut self.containers[index];
+        let is_on_weave = container.port().is_some_and(Port::is_on_weave);
         let run = container.run.as_mut().unwrap();
         let daemon = self.daemon.as_mut().unwrap();
 
         match step {
             UpdateStep::CloseInterfaces => run.has_guard = true,
             UpdateStep::Attach => run.is_attached = true,
+            // An endpoint has no record until it is adopted, and these steps do nothing without one.
+            UpdateStep::ServeDns(_) | UpdateStep::DescribeEndpoint(_) if !is_on_weave => {}
             UpdateStep::ServeDns(_) => {
                 run.has_dns_redirect = true;
                 daemon.identified_servers.insert(run.pid);
             }
             UpdateStep::DescribeEndpoint(endpoint) => {
                 let port = run.port.as_mut().unwrap();
-                assert!(port.is_on_weave(), "{endpoint} is described before its adoption");
                 port.is_labelled = true;
                 port.is_described = true;
                 port.has_name = true;

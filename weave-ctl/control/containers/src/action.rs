@@ -95,7 +95,8 @@ pub enum Refusal {
     /// Name of the container.
     #[error(
         "before Docker 28, weave cannot apply the rules of the container {0} on a named network before it starts: \
-         upgrade Docker, or put the container on the network weave instead"
+         upgrade Docker, or put that container on the network weave. Others that have started at the same moment \
+         have failed too: start them again"
     )]
     EngineTooOld(String),
     /// Name of a Compose service.

@@ -26,6 +26,8 @@ pub struct AddressRequest {
 pub struct StartingContainer {
     pub id: ContainerId,
     pub name: String,
+    /// Whether its description is from Docker 28 or later, which makes a container's namespace before its interfaces.
+    pub gets_namespace_first: bool,
     /// Whether it must not reach Docker's DNS server, which sends its queries from the host. That holds for every sandbox.
     pub limits_lookups: bool,
     /// Whether network policy limits it, or may do so.

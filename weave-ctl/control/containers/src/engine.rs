@@ -47,8 +47,6 @@ pub(crate) struct EngineState {
     pub(crate) is_verified: bool,
     /// Whether a container has joined without being identified, so that the next list has to update all of them.
     pub(crate) has_unidentified_start: bool,
-    /// Whether it makes a container's namespace before its interfaces; `None` until it has connected.
-    pub(crate) makes_namespace_first: Option<bool>,
     /// Data directories in which the engine has kept containers.
     pub(crate) data_roots: BTreeSet<PathBuf>,
     pub(crate) list: Poll,
@@ -61,7 +59,6 @@ impl EngineState {
             is_connected: false,
             is_verified: false,
             has_unidentified_start: false,
-            makes_namespace_first: None,
             data_roots: BTreeSet::new(),
             list: Poll::DueAt(now),
             scan: Poll::DueAt(now + SCAN_INTERVAL),

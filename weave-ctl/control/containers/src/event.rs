@@ -8,11 +8,7 @@ use crate::{AddressRequest, CallId, ContainerId, EndpointId, StartOutcome, Updat
 #[derive(Clone, Debug)]
 pub enum Event {
     /// The engine sends events from now on, and runs these containers.
-    EngineConnected {
-        running: BTreeSet<ContainerId>,
-        /// Whether it makes a container's namespace before its interfaces, as Docker 28 does.
-        makes_namespace_first: bool,
-    },
+    EngineConnected { running: BTreeSet<ContainerId> },
     /// The stream of events has ended.
     EngineDisconnected,
     /// The engine refused the daemon's first request, so there are no containers to wait for.

@@ -384,7 +384,7 @@ impl Start {
         adoption::check_visible(containers)?;
 
         // A namespace shows nothing on an older engine: it may be that of an earlier request.
-        let is_asker_visible = !containers.is_empty() && engine.makes_namespace_first != Some(false);
+        let is_asker_visible = containers.iter().any(|container| container.gets_namespace_first);
         if !is_asker_visible {
             let is_api_serving = engine.is_connected;
             self.plan

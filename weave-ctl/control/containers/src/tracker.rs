@@ -97,13 +97,7 @@ impl ContainerTracker {
     /// Handles one event. The actions that result are queued for [`Self::take_actions`].
     pub fn handle(&mut self, now: Now, event: Event) {
         match event {
-            Event::EngineConnected {
-                running,
-                makes_namespace_first,
-            } => {
-                self.engine.makes_namespace_first = Some(makes_namespace_first);
-                self.on_connected(now, &running);
-            }
+            Event::EngineConnected { running } => self.on_connected(now, &running),
             Event::EngineDisconnected => self.engine.on_disconnected(),
             Event::EngineAbsent => self.release_queries(),
             Event::Listed(list) => self.on_listed(now, list),

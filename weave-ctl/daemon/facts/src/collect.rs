@@ -109,8 +109,10 @@ pub(super) async fn collect(env: &Env) -> Observations {
             facts.port_users = port_users(env);
         }
         if let Some(ipam) = report.as_ref().and_then(|report| report.ipam.as_ref()) {
+            let bridges = own_bridges(env, report.as_ref());
+            let ours: Vec<&str> = bridges.iter().map(String::as_str).collect();
             let overlap_of = async |range: Option<&str>| {
-                let checked = overlap::check_network(&nl, range?.parse().ok()?, &[&env.bridge]).await;
+                let checked = overlap::check_network(&nl, range?.parse().ok()?, &ours).await;
                 checked.err().map(|error| error.to_string())
             };
             facts.overlap = overlap_of(Some(&ipam.range)).await;
@@ -325,6 +327,20 @@ fn lacks_program(name: &str, hooks: &[Hook]) -> bool {
     // A program whose state is unknown does not count as missing.
     let is_missing = |hook: &Hook| attach::is_attached(*hook, name) == Some(false);
     hooks.iter().any(is_missing)
+}
+
+/// Returns the names of the weave bridge, and of Docker's bridges for named networks.
+fn own_bridges(env: &Env, report: Option<&Report>) -> Vec<String> {
+    let networks = report
+        .map(|report| report.networks.as_slice())
+        .unwrap_or_default();
+
+    let mut routes = weave_types::routes::read().unwrap_or_default();
+    routes.retain(|route| route.device.starts_with("br-"));
+    routes.retain(|route| networks.iter().any(|network| network.subnet == route.destination));
+
+    let devices = routes.into_iter().map(|route| route.device);
+    devices.chain([env.bridge.clone()]).collect()
 }
 
 /// Processes that use ports which the daemon needs.

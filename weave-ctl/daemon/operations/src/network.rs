@@ -123,6 +123,14 @@ pub async fn remove(name: NetworkName, env: &Env) -> Outcome {
             note(&format!("Removed Docker's network {name} from this host."));
         }
     }
-    client.send(&RemoveNetwork { name }).await?;
+
+    let removed = client.send(&RemoveNetwork { name: name.clone() }).await;
+
+    // A network that only Docker has held has ended with Docker's.
+    let networks = client.send(&ListNetworks).await?.networks;
+    if networks.iter().any(|network| network.name == name.as_str()) {
+        removed?;
+    }
+
     Ok(())
 }

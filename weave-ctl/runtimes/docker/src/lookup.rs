@@ -118,13 +118,6 @@ pub(crate) async fn inspect(host: &str, name_or_id: &str) -> Result<DockerContai
     with_image(host, inspect_alone(host, name_or_id).await?).await
 }
 
-/// Returns the minor version of the engine's API, such as 48 for 1.48; `None` if it doesn't say.
-pub(crate) async fn api_version(host: &str) -> Option<u32> {
-    let version: Value = client::get(host, "/version").await.ok()?;
-
-    version["ApiVersion"].as_str()?.strip_prefix("1.")?.parse().ok()
-}
-
 /// Adds the settings of its image to a container, if they matter.
 pub(crate) async fn with_image(
     host: &str,

@@ -77,15 +77,20 @@ async fn find_conflict(options: &LaunchOptions, entry: Option<&Entry>) -> Result
         return Ok(None);
     };
     let nl = Netlink::current().await?;
+
+    let mut bridges = weave_docker::service::standby::bridge_names(&options.paths.data_dir);
+    bridges.push(options.config.weave_bridge.clone());
+    let ours: Vec<&str> = bridges.iter().map(String::as_str).collect();
+
     if let Some(range) = ipam.ipv6
         && let Err(overlap @ NetError::NetworkOverlap { .. }) =
-            overlap::check_network(&nl, range.prefix().into(), &[&options.config.weave_bridge]).await
+            overlap::check_network(&nl, range.prefix().into(), &ours).await
     {
         note(&format!("WARNING: {overlap}."));
         note("Unless this is deliberate, you must pick another --ipalloc-range6 and set it on all hosts.");
     }
     let range = ipam.range;
-    match overlap::check_network(&nl, range.into(), &[&options.config.weave_bridge]).await {
+    match overlap::check_network(&nl, range.into(), &ours).await {
         Err(overlap @ NetError::NetworkOverlap { .. }) if ipam.range_is_default => {
             let advice = format!(
                 "Default --ipalloc-range {range} overlaps with existing route on host.\n{PICK_ANOTHER}"
@@ -105,12 +110,12 @@ async fn find_conflict(options: &LaunchOptions, entry: Option<&Entry>) -> Result
     }
 
     // Routes show neither a peer behind a router, nor the /32 address of a cloud machine.
-    let bridge = nl
-        .find_link(&options.config.weave_bridge)
-        .await?
-        .map(|link| link.index);
-    let own = underlay::addresses(&nl).await?.into_iter();
-    let own = own.filter(|(index, _)| Some(*index) != bridge).map(|(_, ip)| ip);
+    let mut devices = nl.links().await?;
+    devices.retain(|link| !link.is_gateway && !bridges.contains(&link.name));
+    let mut own = underlay::addresses(&nl).await?;
+    own.retain(|(index, _)| devices.iter().any(|link| link.index == *index));
+
+    let own = own.into_iter().map(|(_, ip)| ip);
     let peers = ParsedPeers::new(&options.peers, options.config.port).known;
     let mut hosts = own.chain(peers.iter().map(|peer| peer.addr.ip()));
     if let Err(clash) = hosts.try_for_each(|ip| check_host(options, ip)) {

@@ -114,6 +114,11 @@ pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env)
     .join(" ");
     placement.check_ties(&command)?;
     placement.check_doubles(&running(&report, &project), &command)?;
+    // Otherwise the file may have come with a copy of the directory.
+    if selection.name.is_some() {
+        check_project_name(&files, &project, &host)?;
+    }
+
     let mut plan = Plan::new(&project, &placement.here, &host)?;
     plan.refuse_new_services(&project);
     hold_networks(&mut plan, &project, &host, env).await?;
@@ -141,7 +146,7 @@ pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env)
         return Ok(done);
     }
 
-    let networks = render::networks(&plan.moves, &host.driver);
+    let networks = render::project_line(&project.name) + &render::networks(&plan.moves, &host.driver);
     let draft =
         draft(&files.target, &files.marked(&(networks + &services))).map_err(cannot_change(&files.target))?;
     let merged = compose.read(&files.followed_by(draft.path())).await?;
@@ -155,7 +160,8 @@ pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env)
     if let Some(name) = done.excluded.iter().find(is_kept) {
         bail!("This version of Compose cannot keep {name} off this host. Upgrade to 2.24.4 or later.");
     }
-    let earlier = files.earlier();
+    let mut earlier = files.earlier();
+    earlier.retain(|(_, text)| render::project_of(text) == Some(&project.name));
     draft
         .persist(&files.target)
         .map_err(|failed| cannot_change(&files.target)(failed.error))?;
@@ -171,6 +177,25 @@ pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env)
     release_networks(held_before.filter(|name| !is_needed(name)).collect(), env).await;
 
     Ok(done)
+}
+
+/// Refuses to replace the file of a project with another name while Docker has its networks. Its next `up` would break it.
+fn check_project_name(files: &Files, project: &Project, host: &Host) -> Outcome {
+    for (_, text) in files.earlier() {
+        let mut held = render::held_networks(&text);
+
+        if let Some(other) = render::project_of(&text).filter(|name| *name != project.name)
+            && held.any(|name| host.docker_networks.contains_key(name.as_str()))
+        {
+            bail!(
+                "This directory is set up for the project {other}, which is still up. To run {} beside it, use a copy of the \
+                 directory. To replace it, run 'docker compose -p {other} down' first.",
+                project.name
+            );
+        }
+    }
+
+    Ok(())
 }
 
 /// Finds or creates the networks that this host has a use for, and completes the plan with their subnets.

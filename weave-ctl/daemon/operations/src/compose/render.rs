@@ -14,6 +14,9 @@ use super::project::{Project, Service, Services};
 /// Beginning of the comment with the names of the networks that this host holds for the project.
 const HELD: &str = "# This host keeps these networks until 'weave compose undo':";
 
+/// Beginning of the comment with the name of the project.
+const PROJECT: &str = "# The subnets below belong to the project ";
+
 /// Keys for which Compose needs a container, a volume or a file on this host, even if the service has no replicas.
 const LOCAL_KEYS: [&str; 5] = ["volumes", "volumes_from", "ipc", "pid", "env_file"];
 /// Keys that a service with a profile loses, because `up` would otherwise ignore its containers. The others may be valid only
@@ -50,6 +53,16 @@ pub(super) fn networks(moves: &[Move], driver: &str) -> String {
     }
 
     text
+}
+
+/// Returns the comment that ties a file to the name of its project.
+pub(super) fn project_line(name: &str) -> String {
+    format!("{PROJECT}{name}\n")
+}
+
+/// Returns the name of the project for which a file was written.
+pub(super) fn project_of(text: &str) -> Option<&str> {
+    text.lines().find_map(|line| line.strip_prefix(PROJECT))
 }
 
 /// Returns the names of the networks that this host has held for a file.

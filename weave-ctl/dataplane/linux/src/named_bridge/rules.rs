@@ -27,17 +27,21 @@ pub fn script(bridge: &str, mac: Mac, docker_bridge: &str, subnets: &BTreeSet<Ip
         return None;
     }
 
+    // A bridge hands frames for these groups to the host at the port itself, where the gate doesn't see them (IEEE 802.1Q 8.6.3).
+    let mut arriving = "iifname \"veth*\" ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop\n".to_owned();
+
     // With br_netfilter, Docker would masquerade the frames that only cross the weave bridge, as they leave by another device than
-    // its own.
-    let mut untracked = format!(
-        "iifname != \"{bridge}\" return\nether daddr {} return\n",
+    // its own. Those to and from the gateway would also be tracked twice.
+    let _ = writeln!(
+        arriving,
+        "iifname != \"{bridge}\" return\nether daddr {} return",
         mac_text(mac)
     );
     for subnet in subnets {
+        let ip = nft::family(subnet.is_ipv6());
         let _ = writeln!(
-            untracked,
-            "{} saddr {subnet} notrack",
-            nft::family(subnet.is_ipv6())
+            arriving,
+            "{ip} saddr {subnet} notrack\n{ip} daddr {subnet} notrack"
         );
     }
 
@@ -57,7 +61,7 @@ pub fn script(bridge: &str, mac: Mac, docker_bridge: &str, subnets: &BTreeSet<Ip
     let deletion = nft::delete_table(FAMILY, TABLE);
     Some(format!(
         "{deletion}table {FAMILY} {TABLE} {{\n\
-         chain untracked {{\ntype filter hook prerouting priority -301; policy accept;\n{untracked}}}\n\
+         chain arriving {{\ntype filter hook prerouting priority -301; policy accept;\n{arriving}}}\n\
          chain routed {{\ntype filter hook forward priority -1; policy accept;\n{routed}}}\n\
          chain hairpin {{\ntype nat hook postrouting priority 101; policy accept;\n{hairpin}}}\n}}\n"
     ))

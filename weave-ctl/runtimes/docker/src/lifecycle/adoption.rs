@@ -231,6 +231,8 @@ impl Adoption {
         StartingContainer {
             id: ContainerId::new(&container.id),
             name: container.name.clone(),
+            // The API is silent while Docker restarts its containers, but this field has come with the same release.
+            gets_namespace_first: container.endpoints.iter().any(|one| one.gw_priority.is_some()),
             limits_lookups: container.is_sandbox() || is_limited,
             is_restricted: container.is_sandbox() || is_restricted,
             has_other_networks: container.endpoints.iter().any(|one| !self.is_weave_network(one)),

@@ -11,12 +11,10 @@ use weave_node::ContainerLife;
 use super::{DockerHost, LifecycleHandle};
 use crate::events::{self, EngineEvent};
 use crate::plugin::network::{self, Keeper, Problem};
-use crate::{DockerError, availability, lookup, notices};
+use crate::{DockerError, availability, notices};
 
 /// Pause between checks whether the engine answers, and has the network `weave`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
-/// Minor API version of Docker 28, which makes a container's namespace before its interfaces.
-const NAMESPACE_FIRST_API: u32 = 48;
 
 /// Reader of one engine's events.
 pub(crate) struct Follower {
@@ -63,7 +61,6 @@ impl Follower {
 
     async fn on_connected(&self, ids: Vec<String>, first: bool) {
         let running = ids.iter().map(ContainerId::new).collect();
-        let makes_namespace_first = lookup::api_version(&self.host.docker).await >= Some(NAMESPACE_FIRST_API);
 
         // The node releases what it has for all other containers. Only a stopping daemon refuses.
         let control = self.host.endpoints.control();
@@ -72,10 +69,7 @@ impl Follower {
         availability::set_serving(true);
         control.host.policy().preload();
 
-        self.lifecycle.send(Event::EngineConnected {
-            running,
-            makes_namespace_first,
-        });
+        self.lifecycle.send(Event::EngineConnected { running });
         self.check_now.notify_one();
     }
 

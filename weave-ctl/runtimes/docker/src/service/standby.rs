@@ -36,6 +36,15 @@ pub fn describe_networks(data_dir: &Path) -> Vec<String> {
     Networks::load(data_dir.join(FILE_NAME)).descriptions()
 }
 
+/// Returns the names of the devices that Docker makes for its named networks. They outlive the daemon, and also a reset.
+#[must_use]
+pub fn bridge_names(data_dir: &Path) -> Vec<String> {
+    let mut networks = Networks::load(data_dir.join(FILE_NAME)).all();
+    networks.retain(|_, known| known.is_bridge());
+
+    networks.keys().map(|id| format!("br-{id:.12}")).collect()
+}
+
 /// Returns whether a running container of the engine at `host` was started with a `--dns` that `is_wanted` accepts. An
 /// engine that can't be reached has none.
 pub async fn uses_nameserver(host: &str, is_wanted: impl Fn(Ipv4Addr) -> bool) -> bool {
