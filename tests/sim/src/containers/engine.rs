@@ -211,7 +211,7 @@ impl Container {
         };
 
         Self {
-            id: ContainerId::new(format!("c{index}-{:04x}", rng.random::<u16>())),
+            id: ContainerId::new(format!("c{index}-{:08x}", rng.random::<u32>())),
             address: Ipv4Addr::new(10, 32, 0, index as u8 + 1),
             project: ["shop", "wiki"][index % 2],
             is_sandbox: attachment != Attachment::Proxy && rng.random_bool(0.3),

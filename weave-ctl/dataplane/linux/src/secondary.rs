@@ -29,7 +29,7 @@ pub enum End {
     Inside,
     /// Port of the weave bridge.
     Weave,
-    /// Port of Docker's bridge for a named network, which leads nowhere until it is moved to the weave bridge.
+    /// Veth that leads nowhere yet, such as one on Docker's bridge for a named network.
     Gated,
     /// Another device of this host.
     Host(Box<Link>),
@@ -146,4 +146,41 @@ pub fn orphans(links: &[Link]) -> Vec<&Link> {
 /// If the kernel refuses.
 pub async fn leads_into(nl: &Netlink, port: &Link, ns: &Netns) -> Result<bool, NetError> {
     Ok(nl.nsid_of(ns).await? == port.peer_nsid)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::testing::{Sleeper, ip, new_host, new_netns};
+
+    /// Follows the steps by which Docker 28 gives a container a further interface.
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn a_veth_for_a_named_network_is_never_a_secondary_port() {
+        let nl = new_host().await;
+        let container = new_netns();
+        let process = Sleeper::in_ns(&container).await;
+        let create = |name: &str| format!("link add {name} type veth peer netns {}", process.pid());
+
+        ip(nl.ns(), &create("vethwln0a280001")).await;
+        ip(nl.ns(), "link add other type bridge").await;
+        ip(nl.ns(), "link add gateway group 0x7768 type bridge").await;
+
+        for (step, is_secondary) in [
+            (create("veth0123456").as_str(), false),
+            ("link set veth0123456 master gateway", false),
+            ("link set veth0123456 up", false),
+            ("link set veth0123456 nomaster", true),
+            ("link set veth0123456 down master other", true),
+        ] {
+            ip(nl.ns(), step).await;
+
+            let nsid = nl.link("veth0123456").await.unwrap().peer_nsid.unwrap();
+            let all = interfaces(&nl, nsid).await.unwrap().unwrap();
+            let has_port = all.iter().any(|interface| matches!(interface.end, End::Host(_)));
+
+            assert_eq!(has_port, is_secondary, "{step}");
+        }
+    }
 }

@@ -38,13 +38,16 @@ pub async fn waiting(nl: &Netlink, bridge: u32) -> Result<Vec<Link>, NetError> {
     Ok(ports)
 }
 
-/// Returns whether a device is a port of a bridge that weave has taken over, and so reaches nothing yet.
+/// Returns whether the host end of a veth reaches nothing yet, and may still become a port of the weave bridge.
+///
+/// That holds on a bridge that weave has taken over. It also holds for a veth that is down and on no bridge: Docker 28 creates
+/// the other end inside the container, and only then adds this one to its bridge.
 ///
 /// # Errors
 /// If the kernel does not describe the bridge.
 pub async fn is_waiting(nl: &Netlink, device: &Link) -> Result<bool, NetError> {
     let Some(master) = device.master else {
-        return Ok(false);
+        return Ok(!device.up);
     };
 
     Ok(nl
