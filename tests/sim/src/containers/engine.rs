@@ -81,7 +81,7 @@ impl Generation {
                 ReportStart,
                 Running,
             ],
-            // Docker 28 waits for the veth's carrier, but only for a while. So nothing may depend on that.
+            // Docker 28 waits for the veth's port to forward, but only briefly. So nothing may depend on that.
             (Self::Docker28, Attachment::Bridge) => &[
                 CreateNamespace,
                 RequestAddress,

@@ -75,7 +75,7 @@ pub enum StartStep {
     GuardStarting,
     /// Redirects the DNS queries of all those containers.
     ServeStarting,
-    /// Waits for the next veth on Docker's bridge, and sets it down. Docker 28 waits a few seconds for its carrier.
+    /// Waits for the next veth on Docker's bridge, and sets it down. Docker 28 waits briefly for it to come up.
     ClaimVeth,
     /// Finds the container that gets the veth. Succeeds with [`StartOutcome::Identified`].
     FindOwner,

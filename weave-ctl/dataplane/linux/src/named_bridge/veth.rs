@@ -77,7 +77,7 @@ pub async fn waiting_for(nl: &Netlink, address: Cidr, container: &Netns) -> Resu
     Ok(None)
 }
 
-/// Sets a new veth down. Since release 28, Docker waits up to 5 s for its carrier before it starts the container.
+/// Sets a new veth down. Since release 28, Docker waits up to 200 ms for the port to forward before it starts the container.
 ///
 /// # Errors
 /// If the kernel refuses.

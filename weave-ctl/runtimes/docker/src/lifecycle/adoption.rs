@@ -320,7 +320,7 @@ impl Adoption {
                 bail!("Docker has removed the interface");
             };
 
-            // Docker 28 moves the veth first, and saves the endpoint only when that has a carrier. Older engines do the opposite.
+            // Docker 28 creates the veth inside the container. Older engines save the endpoint first, and move the veth later.
             let owner = match veth.peer_nsid {
                 Some(nsid) => self.owner_of_namespace(nsid).await?,
                 None => self.saved_owner().await?,

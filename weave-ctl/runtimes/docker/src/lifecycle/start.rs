@@ -228,13 +228,17 @@ impl StartJob {
     async fn adopt(&mut self, saved: Option<SavedContainer>) -> Result<()> {
         let container = self.describe(saved).await?;
 
-        // Docker 28 has written the hosts file by now, and starts the first process right after the adoption.
-        let address = self.adoption()?.address();
-        if let Some(owner) = &self.container {
-            finishing::correct_hosts_early(owner, address.ip());
-        }
+        // Docker may be waiting for this port, and then starts the first process right after the adoption.
+        self.correct_hosts();
 
         self.adoption()?.adopt(container).await
+    }
+
+    /// Corrects the line for the new address on a named network in the hosts file, if Docker has written it yet.
+    fn correct_hosts(&self) {
+        if let (Some(adoption), Some(container)) = (&self.adoption, &self.container) {
+            finishing::correct_hosts_early(container, adoption.address().ip());
+        }
     }
 
     async fn announce(&self) -> Result<()> {
@@ -351,10 +355,13 @@ impl StartJob {
     async fn wait_for_interfaces(&self) -> Result<()> {
         // The port gets its carrier when Docker sets the other end up.
         while !self.link().await?.running {
+            self.correct_hosts();
             sleep(POLL_INTERVAL).await;
         }
 
+        // Docker writes the hosts file before it sets the interface up.
         if self.adoption.is_some() {
+            self.correct_hosts();
             return Ok(());
         }
 
