@@ -20,11 +20,13 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
         return DROP;
     }
     let port = ifindex(ctx);
-    if let Some(source) = source(port)
-        && !spoof::is_genuine(ctx, &eth, source)
-    {
-        spoof::record_refusal(ctx, &eth);
-        return DROP;
+    match source(port) {
+        Some(source) if !spoof::is_genuine(ctx, &eth, source) => {
+            spoof::record_refusal(ctx, &eth);
+            return DROP;
+        }
+        None if !spoof::is_plain(ctx, &eth) => return DROP,
+        _ => {}
     }
     if cleared.sender != port && !networks::admits(ctx, 0, port) {
         return networks::refuse(ctx, config, &eth);

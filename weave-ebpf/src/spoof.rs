@@ -70,6 +70,19 @@ pub fn is_genuine(ctx: &TcContext, eth: &EthHdr, source: &Source) -> bool {
     known
 }
 
+/// Returns whether a port without an entry in `SOURCES` may send a frame. A refusal is counted.
+#[inline(always)]
+pub fn is_plain(ctx: &TcContext, eth: &EthHdr) -> bool {
+    let (proto, at) = skip_tags(ctx, eth.ether_type, ETH_LEN);
+
+    let is_hidden = proto == ETH_P_IPV6 && spoof_ipv6::hides_advertisement(ctx, at);
+    if is_hidden {
+        count!(ctx, drop_spoofed_ip);
+    }
+
+    !is_hidden
+}
+
 /// Returns the EtherType and the offset of the packet behind the VLAN tags, given those of the Ethernet payload.
 #[inline(always)]
 pub fn skip_tags(ctx: &TcContext, mut proto: u16, mut at: usize) -> (u16, usize) {

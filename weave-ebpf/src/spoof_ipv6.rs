@@ -77,6 +77,22 @@ pub fn is_genuine(ctx: &TcContext, source: &Source, at: usize) -> bool {
     false
 }
 
+/// Returns whether the IPv6 packet at this offset, from a container that may use any address, could be a neighbour advertisement
+/// behind extension headers. `networks.rs` would not see that it claims a gateway's address.
+#[inline(always)]
+pub fn hides_advertisement(ctx: &TcContext, at: usize) -> bool {
+    let Ok(ip) = ctx.load::<Start>(at) else {
+        return false;
+    };
+    if !matches!(ip.next, HOP_BY_HOP | ROUTING | DESTINATION | FRAGMENT) {
+        return false;
+    }
+
+    let payload_len = u16::from_be_bytes(ip.payload_len);
+    // SAFETY: a call within BPF, with the context of this program.
+    unsafe { check_payload(ctx.skb.skb, at, ip.next, payload_len, false) != Verdict::Genuine }
+}
+
 #[inline(never)]
 fn check(ctx: &TcContext, source: &Source, at: usize) -> Verdict {
     let Ok(ip) = ctx.load::<Start>(at) else {
@@ -206,8 +222,11 @@ unsafe extern "C" fn check_icmp(
 ) -> Verdict {
     let ctx = &TcContext::new(skb);
     let port = ifindex(ctx);
-    let (Some(source), Ok(kind)) = (maps::source(port), ctx.load::<u8>(at)) else {
-        return Verdict::SpoofedIp;
+    let (source, kind) = match (maps::source(port), ctx.load::<u8>(at)) {
+        (Some(source), Ok(kind)) => (source, kind),
+        // Only `hides_advertisement` asks about a port without an entry.
+        (None, Ok(kind)) if kind != NEIGHBOUR_ADVERTISEMENT => return Verdict::Genuine,
+        _ => return Verdict::SpoofedIp,
     };
     let options = match kind {
         ROUTER_ADVERTISEMENT | REDIRECT => return Verdict::Router,

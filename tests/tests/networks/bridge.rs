@@ -34,7 +34,8 @@ struct Member {
     name: String,
     netns: String,
     address: Ipv4Addr,
-    gateway: Ipv4Addr,
+    /// `None` on an internal network.
+    gateway: Option<Ipv4Addr>,
     details: Value,
     _server: Server,
 }
@@ -61,7 +62,7 @@ impl Subject<'_> {
 
         Ok(Member {
             address: endpoint["IPAddress"].as_str().context("no address")?.parse()?,
-            gateway: endpoint["Gateway"].as_str().context("no gateway")?.parse()?,
+            gateway: endpoint["Gateway"].as_str().and_then(|text| text.parse().ok()),
             _server: Server::start(&netns, PORT, "container")?,
             name,
             netns,
@@ -110,10 +111,11 @@ impl Subject<'_> {
                 .map(|(key, value)| format!("{key} is set: {}", is_set(value))),
         );
 
-        let subnet = Ipv4Addr::from_bits(member.gateway.to_bits() - 1);
+        let gateway = member.gateway.context("no gateway")?;
+        let subnet = Ipv4Addr::from_bits(gateway.to_bits() - 1);
         let roles = [
             (member.address.to_string(), "OWN"),
-            (member.gateway.to_string(), "GATEWAY"),
+            (gateway.to_string(), "GATEWAY"),
             (subnet.to_string(), "SUBNET"),
             (self.published.to_string(), "PUBLISHED"),
         ];
@@ -124,6 +126,7 @@ impl Subject<'_> {
     /// Returns the address that each server sees, for the ways between a container, its host and the outside.
     fn clients_of(&self, web: &Member, peer: &Member) -> Result<Vec<String>> {
         let host = self.engine.host();
+        let gateway = web.gateway.context("no gateway")?;
         let direct = SocketAddr::from((web.address, PORT));
         let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, self.published));
 
@@ -134,7 +137,7 @@ impl Subject<'_> {
             ("outside", self.outside.netns(), self.frontend()?, "container"),
             ("hairpin", &peer.netns, self.frontend()?, "container"),
             ("own hairpin", &web.netns, self.frontend()?, "container"),
-            ("gateway", &web.netns, (web.gateway, PORT).into(), "host"),
+            ("gateway", &web.netns, (gateway, PORT).into(), "host"),
             (
                 "outbound",
                 &web.netns,
@@ -145,7 +148,7 @@ impl Subject<'_> {
         let roles = [
             (web.address.to_string(), "WEB"),
             (peer.address.to_string(), "PEER"),
-            (web.gateway.to_string(), "GATEWAY"),
+            (gateway.to_string(), "GATEWAY"),
         ];
 
         let mut facts = Vec::new();
@@ -314,6 +317,66 @@ fn a_named_network_behaves_as_a_bridge_without_dockers_proxy() {
 #[ignore = "needs root"]
 fn a_named_network_behaves_as_a_bridge_without_the_fast_path() {
     compare("netsleeve", &[], &["--no-fastdp"]);
+}
+
+/// Starts the container `NAME-web` on a network, with a server that is published at `port`.
+fn publish<'a>(engine: &'a Engine<'a>, name: &'static str, port: u16) -> Result<Member> {
+    let subject = Subject {
+        engine,
+        outside: engine.host(),
+        name,
+        published: port,
+    };
+
+    subject.run("web", &format!("-p {port}:{PORT}"))
+}
+
+#[test]
+#[ignore = "needs root"]
+fn docker_shares_a_named_network_with_the_host_and_other_runtimes() {
+    Plan::mesh(1).dual_stack().test("netshared", |lab| {
+        let host = lab.host(1)?;
+        let engine = Engine::start(host)?;
+        engine.launch(&[])?;
+        engine.sh("weave-ctl network create shop; weave-ctl expose --network shop
+             weave-ctl network create --internal back; weave-ctl expose --network back")?;
+
+        let inside = publish(&engine, "back", 8081)?;
+        Client::reach(
+            host.netns(),
+            Protocol::Tcp,
+            (inside.address, PORT).into(),
+            "container",
+        )
+        .context("an exposed internal network")?;
+
+        let web = publish(&engine, "shop", 8082)?;
+        let neighbour = host.container("neighbour")?;
+        let exposed = engine.sh("weave-ctl expose --network shop")?;
+        let exposed: Ipv4Addr = exposed.split_whitespace().next().context("no address")?.parse()?;
+        engine.sh(&format!("weave-ctl attach --network shop {}", neighbour.id()))?;
+        Client::reach(
+            neighbour.netns(),
+            Protocol::Tcp,
+            (exposed, 8082).into(),
+            "container",
+        )
+        .context("a neighbour's published port")?;
+
+        let refusal = engine.sh(&format!(
+            "! docker run --net shop --ip6 {} box true 2>&1",
+            web.details["Networks"]["shop"]["GlobalIPv6Address"]
+        ))?;
+        ensure!(refusal.contains("omit --ip6"), "{refusal}");
+
+        engine.sh("docker rm -f shop-web back-web")?;
+        wait_for("the end of the containers' addresses and routes", LIMIT, || {
+            let routes = host.sh("ip route show proto 119")?;
+            let is_clean = !routes.contains("dev br-") && engine.owned()?.matches("/22").count() == 3;
+
+            Ok(is_clean.then_some(()))
+        })
+    });
 }
 
 #[test]

@@ -11,13 +11,15 @@ use weave_types::EMBEDDED_DNS;
 
 use crate::firewall::nft;
 use crate::nfnetlink::kernel::{self, EQUAL, META_FAMILY, NOT_EQUAL};
-use crate::nfnetlink::{self, compare, discard, load, message, meta, nested, nfta, number, text};
+use crate::nfnetlink::{self, accept, compare, discard, load, message, meta, nested, nfta, number, text};
 use crate::omissions::Function;
 use crate::{NetError, Netlink, Netns, namespaces, plugin_pair, secondary};
 
 const TABLE: &str = "weave-guard";
 /// Maximum number of interfaces in a rule. The kernel allows 128 expressions.
 const MAX_INTERFACES: usize = 100;
+/// Type of the ICMPv6 message (RFC 4861 section 4.4).
+const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
 /// Function of having the table exactly while the container has rules.
 pub const FUNCTION: Function = Function {
@@ -105,8 +107,12 @@ impl Guard {
                 text(nfta::CHAIN_TYPE, "filter"),
             ];
             all.push(command(kernel::NEW_CHAIN, libc::NLM_F_CREATE, &attributes));
-            all.push(chain.drop_unknown(&self.interfaces, self.is_sandbox));
         }
+
+        all.push(POSTROUTING.accept_advertisements());
+        all.push(POSTROUTING.drop_unknown(&self.interfaces, self.is_sandbox));
+        all.push(PREROUTING.drop_unknown(&self.interfaces, self.is_sandbox));
+
         if self.limits_lookups {
             all.push(PREROUTING.drop_if(vec![
                 meta(META_FAMILY),
@@ -122,6 +128,18 @@ impl Guard {
 }
 
 impl Chain {
+    /// Docker 28 announces each IPv6 address from inside the container, and fails the start if that packet is dropped. Like ARP,
+    /// which this table doesn't see, it carries no data of the container's programs.
+    fn accept_advertisements(&self) -> Vec<u8> {
+        self.rule(vec![
+            meta(kernel::META_TRANSPORT),
+            compare(EQUAL, &[libc::IPPROTO_ICMPV6 as u8]),
+            load(kernel::TRANSPORT_HEADER, 0, 1),
+            compare(EQUAL, &[NEIGHBOUR_ADVERTISEMENT]),
+            accept(),
+        ])
+    }
+
     fn drop_unknown(&self, known: &BTreeSet<u32>, is_sandbox: bool) -> Vec<u8> {
         let mut conditions = vec![meta(self.interface_index)];
         conditions.extend(
@@ -148,12 +166,20 @@ impl Chain {
 
     fn drop_if(&self, mut expressions: Vec<Vec<u8>>) -> Vec<u8> {
         expressions.push(discard());
+        self.rule(expressions)
+    }
+
+    fn rule(&self, expressions: Vec<Vec<u8>>) -> Vec<u8> {
         let attributes = [
             text(nfta::TABLE, TABLE),
             text(nfta::RULE_CHAIN, self.name),
             nested(nfta::RULE_EXPRESSIONS, &expressions),
         ];
-        command(kernel::NEW_RULE, libc::NLM_F_CREATE, &attributes)
+        command(
+            kernel::NEW_RULE,
+            libc::NLM_F_CREATE | libc::NLM_F_APPEND,
+            &attributes,
+        )
     }
 }
 
@@ -218,4 +244,39 @@ fn command(kind: u16, flags: i32, attributes: &[Vec<u8>]) -> Vec<u8> {
 
 fn table(kind: u16, flags: i32) -> Vec<u8> {
     command(kind, flags, &[text(nfta::TABLE, TABLE)])
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::net::{Ipv6Addr, SocketAddrV6};
+
+    use socket2::{Domain, Protocol, Socket, Type};
+
+    use super::*;
+    use crate::testing::{ip, new_host};
+
+    const ECHO_REQUEST: u8 = 128;
+
+    #[tokio::test]
+    #[ignore = "needs root"]
+    async fn a_closed_interface_sends_only_neighbour_advertisements() {
+        let nl = new_host().await;
+        ip(nl.ns(), "link add eth0 up type veth peer name other").await;
+        ip(nl.ns(), "link set other up").await;
+        ip(nl.ns(), "address add fd00::2/64 dev eth0 nodad").await;
+        Guard::CLOSED.create(nl.ns()).await.unwrap();
+
+        for (kind, passes) in [(NEIGHBOUR_ADVERTISEMENT, true), (ECHO_REQUEST, false)] {
+            let send = move || {
+                let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6)).unwrap();
+                let neighbour = SocketAddrV6::new(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 1), 0, 0, 0);
+
+                socket.send_to(&[kind, 0, 0, 0, 0, 0, 0, 0], &neighbour.into())
+            };
+
+            let sent = nl.ns().run(send).await.unwrap();
+            assert_eq!(sent.is_ok(), passes, "type {kind}: {sent:?}");
+        }
+    }
 }

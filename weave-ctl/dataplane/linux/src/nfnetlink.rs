@@ -64,11 +64,21 @@ pub(crate) fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
     attribute(kind | libc::NLA_F_NESTED as u16, &parts.concat())
 }
 
-/// Encodes an expression that drops the packet: the verdict 0 in register 0.
+/// Encodes an expression that drops the packet.
 pub(crate) fn discard() -> Vec<u8> {
+    verdict(libc::NF_DROP as u32)
+}
+
+/// Encodes an expression that lets the packet pass the rest of the chain.
+pub(crate) fn accept() -> Vec<u8> {
+    verdict(libc::NF_ACCEPT as u32)
+}
+
+/// Encodes an expression that puts a verdict into register 0.
+fn verdict(code: u32) -> Vec<u8> {
     let verdict = nested(
         nfta::IMMEDIATE_DATA,
-        &[nested(nfta::DATA_VERDICT, &[number(nfta::VERDICT_CODE, 0)])],
+        &[nested(nfta::DATA_VERDICT, &[number(nfta::VERDICT_CODE, code)])],
     );
     expression("immediate", &[number(nfta::IMMEDIATE_DREG, 0), verdict])
 }
@@ -95,6 +105,8 @@ pub(crate) mod kernel {
     pub(crate) const NOT_EQUAL: u32 = 1;
     /// `NFT_META_NFPROTO`.
     pub(crate) const META_FAMILY: u32 = 15;
+    /// `NFT_META_L4PROTO`.
+    pub(crate) const META_TRANSPORT: u32 = 16;
     pub(crate) const DESTINATION_NAT: u32 = 1;
     pub(crate) const INET: u8 = 1;
     pub(crate) const IPV4: u8 = 2;

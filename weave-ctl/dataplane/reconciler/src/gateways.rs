@@ -1,6 +1,6 @@
 //! Keeps each of [Docker's bridges for named networks](weave_linux::named_bridge) working as a gateway.
 //!
-//! The kernel has all state: a bridge's group says that it is a gateway, and its MAC address says of which network.
+//! The kernel has all state: a bridge's group says that it is a gateway, and its address says of which network.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,10 +23,18 @@ use crate::overlays::Overlays;
 pub(crate) struct Gateways {
     /// Devices that have this daemon's programs, by interface index.
     filtered: BTreeSet<u32>,
-    /// Subnets of both families, by the interface index of each bridge that has a link.
-    subnets: BTreeMap<u32, Vec<IpNetwork>>,
+    /// Bridges that stand for a network, by interface index.
+    bridges: BTreeMap<u32, NetworkBridge>,
     /// Whether the host is known to have no routes of [`Self::route`].
     is_unrouted: bool,
+}
+
+/// Docker's bridge for one network.
+struct NetworkBridge {
+    /// Subnets of both families.
+    subnets: Vec<IpNetwork>,
+    /// Whether the host reaches the network's containers through it. That of an internal network has no link.
+    has_link: bool,
 }
 
 /// What a reconciliation works with.
@@ -56,8 +64,7 @@ impl Gateways {
             named_bridge::take_over(nl, &bridge, mac).await?;
         }
 
-        let is_working = entry.network.internal || self.subnets.contains_key(&bridge.index);
-        if is_taken_over && is_working {
+        if is_taken_over && self.bridges.contains_key(&bridge.index) {
             self.filter_bridge(around, &bridge).await?;
         } else {
             self.reconcile(around).await?;
@@ -74,7 +81,7 @@ impl Gateways {
 
         self.filtered
             .retain(|index| devices.iter().any(|device| device.index == *index));
-        self.subnets.clear();
+        self.bridges.clear();
 
         let mut entries = BTreeMap::new();
         let mut result = Ok(());
@@ -97,8 +104,9 @@ impl Gateways {
             }
         }
 
-        let subnets = self.subnets.values().flatten().copied().collect();
-        around.host.firewall.gateway_rules.want(subnets);
+        let subnets = self.bridges.values().flat_map(|bridge| &bridge.subnets);
+        let rules = &around.host.firewall.gateway_rules;
+        rules.want(subnets.copied().collect());
 
         result.and(self.route(around.host).await)
     }
@@ -115,30 +123,34 @@ impl Gateways {
         self.filter_bridge(around, bridge).await?;
 
         let addresses = nl.addresses(bridge.index).await?;
-        let Some(entry) = network_with_exit(around.networks, bridge, &addresses) else {
+        let Some(entry) = network_with_gateway(around.networks, &addresses) else {
             return Ok(None);
         };
 
-        let name = named_bridge::link_name(bridge);
-        let link = match devices.iter().find(|device| device.name == name) {
-            Some(link) if named_bridge::is_intact(link, bridge, weave_bridge, devices) => link.clone(),
-            damaged => {
-                if let Some(link) = damaged {
-                    nl.delete(link).await?;
-                }
-                named_bridge::create_link(nl, bridge, weave_bridge).await?
-            }
-        };
-        self.filter(around, &link, &[Hook::ToGateway]).await?;
+        // A network manager may have given the bridge a MAC address of its own choice.
+        let mac = gateway_mac(entry);
+        if bridge.mac != Some(mac) {
+            named_bridge::take_over(nl, bridge, mac).await?;
+        }
 
-        let subnets = ipv6::complete(config.ipv6, &[entry.network.subnet.into()]);
-        self.subnets.insert(bridge.index, subnets);
+        let mut gateway = None;
+        if !entry.network.internal {
+            let link = named_bridge::ensure_link(nl, bridge, weave_bridge, devices).await?;
+            self.filter(around, &link, &[Hook::ToGateway]).await?;
 
-        let gateway = Gateway {
-            bridge: bridge.index,
-            link: link.index,
+            gateway = Some(Gateway {
+                bridge: bridge.index,
+                link: link.index,
+            });
+        }
+
+        let connected = NetworkBridge {
+            subnets: ipv6::complete(config.ipv6, &[entry.network.subnet.into()]),
+            has_link: gateway.is_some(),
         };
-        Ok(Some((id(entry), gateway)))
+        self.bridges.insert(bridge.index, connected);
+
+        Ok(gateway.map(|gateway| (id(entry), gateway)))
     }
 
     async fn filter_bridge(&mut self, around: &mut Surroundings<'_>, bridge: &Link) -> Result<()> {
@@ -169,7 +181,7 @@ impl Gateways {
 
     /// Updates the [routes](routes) after a change of the ports, or of the addresses of the weave bridge.
     pub(crate) async fn route(&mut self, host: &Shared) -> Result<()> {
-        if self.subnets.is_empty() && self.is_unrouted {
+        if self.bridges.is_empty() && self.is_unrouted {
             return Ok(());
         }
 
@@ -178,11 +190,14 @@ impl Gateways {
 
         let mut wanted = BTreeSet::new();
         for own in expose::addresses(nl, &weave_bridge).await? {
-            let Some(bridge) = self.bridge_with(own) else {
+            let Some((&index, bridge)) = self.bridge_with(own) else {
                 continue;
             };
 
             wanted.extend(HostRoute::to_subnet(own, weave_bridge.index));
+            if !bridge.has_link {
+                continue;
+            }
 
             let ports = nl.links_where(|port| veth::is_adopted(&port.name)).await?;
             let addresses = ports
@@ -190,7 +205,7 @@ impl Gateways {
                 .filter_map(Link::identity)
                 .flat_map(|port| port.addrs);
             let neighbours = addresses.filter(|address| own.contains(*address));
-            wanted.extend(neighbours.map(|address| HostRoute::to_container(address, bridge)));
+            wanted.extend(neighbours.map(|address| HostRoute::to_container(address, index)));
         }
 
         if !wanted.is_empty() || !self.is_unrouted {
@@ -202,24 +217,20 @@ impl Gateways {
         Ok(())
     }
 
-    /// Returns the interface index of the bridge whose network has this address.
-    fn bridge_with(&self, address: IpNetwork) -> Option<u32> {
-        let has_address = |subnet: &IpNetwork| subnet.contains(address.ip());
-
-        self.subnets
+    /// Returns the bridge whose network has this address, with its interface index.
+    fn bridge_with(&self, address: IpNetwork) -> Option<(&u32, &NetworkBridge)> {
+        self.bridges
             .iter()
-            .find(|(_, subnets)| subnets.iter().any(has_address))
-            .map(|(bridge, _)| *bridge)
+            .find(|(_, bridge)| bridge.subnets.iter().any(|subnet| subnet.contains(address.ip())))
     }
 }
 
-/// Returns the network whose gateway a bridge with these addresses is, unless its containers may not use one.
-fn network_with_exit<'a>(networks: &'a Networks, bridge: &Link, addresses: &[Cidr]) -> Option<&'a Entry> {
+/// Returns the network whose gateway has one of these addresses, unless it is blocked.
+fn network_with_gateway<'a>(networks: &'a Networks, addresses: &[Cidr]) -> Option<&'a Entry> {
     addresses.iter().find_map(|address| {
         let entry = networks.at(address.ip())?;
-        let is_gateway =
-            entry.network.gateway == Some(address.addr) && bridge.mac == Some(gateway_mac(entry));
+        let is_gateway = entry.network.gateway_address() == Some(*address);
 
-        (is_gateway && !entry.network.internal && entry.state != State::Blocked).then_some(entry)
+        (is_gateway && entry.state != State::Blocked).then_some(entry)
     })
 }

@@ -19,6 +19,7 @@ use weave_paths::sleeve::SLEEVE;
 use weave_types::Now;
 use weave_types::allowed::AllowedAddresses;
 use weave_types::name::PeerName;
+use weave_types::network::Networks;
 
 use crate::Config;
 use crate::fast_path::ActiveBackend;
@@ -136,6 +137,7 @@ pub(crate) fn unallowed(
     node: &NodeReport,
     overlays: &Overlays,
     allowed: &AllowedAddresses,
+    networks: &Networks,
 ) -> Vec<Unallowed> {
     let mut all = overlays
         .engine()
@@ -158,6 +160,7 @@ pub(crate) fn unallowed(
         host: host.to_string(),
         address,
         owner: allowed.owner(address).map(|owner| owner.to_string()),
+        is_gateway: networks.is_gateway(address),
         seconds_ago: age.as_secs(),
     };
     all.into_iter().map(describe).collect()

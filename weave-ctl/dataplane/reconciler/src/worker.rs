@@ -308,8 +308,9 @@ impl Worker {
                 let veth = self.devices.reason_for_veth(&host.config, &self.overlays);
                 let refusals = crate::report::refusals(&report, &self.overlays, &self.ports);
                 let allowed = host.allowed.borrow().clone();
-                let unallowed =
-                    allowed.map(|allowed| crate::report::unallowed(&report, &self.overlays, &allowed));
+                let networks = host.node.networks();
+                let unallowed = allowed
+                    .map(|allowed| crate::report::unallowed(&report, &self.overlays, &allowed, &networks));
                 let mut report =
                     crate::report::complete(&report, (&host.config, now), &self.overlays, &self.routes, veth);
                 report.fast_datapath.get_or_insert_default().refusals = refusals;
@@ -420,6 +421,11 @@ impl Worker {
                 is_broken = self.ports.on_deleted(host, overlays, index, &name).await
                     || is_part_of_gateway
                     || self.devices.is_ours(host, overlays, index, &name);
+
+                // The container's address may pass to another host at once.
+                if veth::is_adopted(&name) {
+                    self.route_gateways().await;
+                }
             }
             Change::Link(link) if is_port(&link.name) => {
                 let bridge = self.devices.bridge();

@@ -180,6 +180,9 @@ pub struct Unallowed {
     pub address: std::net::IpAddr,
     /// Peer name of the host that owns the address.
     pub owner: Option<String>,
+    /// Whether the address is the gateway of a named network, which no grant makes usable.
+    #[serde(default)]
+    pub is_gateway: bool,
     pub seconds_ago: u64,
 }
 

@@ -386,16 +386,28 @@ impl Networks {
     /// Returns the network of an IPv4 address, or of an IPv6 address that one implies; `None` for the default network.
     #[must_use]
     pub fn at(&self, ip: IpAddr) -> Option<&Entry> {
-        let addr: Address = match ip {
-            IpAddr::V4(ip) => ip.into(),
-            IpAddr::V6(ip) => self.ipv6?.implied_by(ip)?,
-        };
+        let addr = self.to_ipv4(ip)?;
         let after = self.subnets.partition_point(|(subnet, _)| subnet.addr <= addr);
         let (subnet, position) = self.subnets.get(after.checked_sub(1)?)?;
         if !subnet.range().contains(addr) {
             return None;
         }
         self.entries.get(*position).filter(|entry| self.applies(entry))
+    }
+
+    /// Returns whether an address of either family is that of a network's gateway.
+    #[must_use]
+    pub fn is_gateway(&self, ip: IpAddr) -> bool {
+        self.at(ip)
+            .is_some_and(|entry| entry.network.gateway == self.to_ipv4(ip))
+    }
+
+    /// Returns an IPv4 address as it is, and for an IPv6 address the one that implies it.
+    fn to_ipv4(&self, ip: IpAddr) -> Option<Address> {
+        match ip {
+            IpAddr::V4(ip) => Some(ip.into()),
+            IpAddr::V6(ip) => self.ipv6?.implied_by(ip),
+        }
     }
 }
 

@@ -28,6 +28,18 @@ fn unallowed(view: &View<'_>, refused: &Unallowed) -> Finding {
     let host = view.names.display(&refused.host);
     let address = refused.address;
     let ago = seconds(refused.seconds_ago);
+
+    if refused.is_gateway {
+        let what = format!(
+            "{host} has sent from {address}, the gateway of a network: such packets are dropped, the latest {ago} ago"
+        );
+
+        return Finding::warning(Code::AddressRefused, what)
+            .about([&refused.host])
+            .why("each host is the gateway for its own containers, so that address never travels between hosts")
+            .run(format!("on {host}, find the container that uses the address, and give it another one"));
+    }
+
     let owner = refused.owner.as_ref().map(|owner| view.names.display(owner));
     let owner = owner
         .map(|owner| format!(", which belongs to {owner}"))

@@ -63,8 +63,7 @@ pub async fn take_over(nl: &Netlink, bridge: &Link, mac: Mac) -> Result<(), NetE
 }
 
 /// Returns the name of the link's end in the weave bridge.
-#[must_use]
-pub fn link_name(bridge: &Link) -> String {
+fn link_name(bridge: &Link) -> String {
     format!("{WEAVE_END}{:x}", bridge.index)
 }
 
@@ -74,9 +73,31 @@ pub fn is_link(device: &Link) -> bool {
     device.is_pair() && device.name.starts_with(WEAVE_END)
 }
 
-/// Returns whether a link is as [`create_link`] has left it. `devices` are all devices of the host.
-#[must_use]
-pub fn is_intact(link: &Link, bridge: &Link, weave_bridge: &Link, devices: &[Link]) -> bool {
+/// Creates the link between a gateway and the weave bridge, or replaces a damaged one. Returns its end in the weave bridge.
+///
+/// `devices` are all devices of the host.
+///
+/// # Errors
+/// If a bridge is gone, or the kernel refuses a setting.
+pub async fn ensure_link(
+    nl: &Netlink,
+    bridge: &Link,
+    weave_bridge: &Link,
+    devices: &[Link],
+) -> Result<Link, NetError> {
+    let name = link_name(bridge);
+
+    match devices.iter().find(|device| device.name == name) {
+        Some(link) if is_intact(link, bridge, weave_bridge, devices) => return Ok(link.clone()),
+        Some(damaged) => nl.delete(damaged).await?,
+        None => {}
+    }
+
+    create_link(nl, bridge, weave_bridge).await
+}
+
+/// Returns whether a link is as [`create_link`] has left it.
+fn is_intact(link: &Link, bridge: &Link, weave_bridge: &Link, devices: &[Link]) -> bool {
     let is_isolated = link.port.is_some_and(|port| port.isolated);
     let other_end = devices.iter().find(|device| Some(device.index) == link.peer);
 
@@ -86,11 +107,7 @@ pub fn is_intact(link: &Link, bridge: &Link, weave_bridge: &Link, devices: &[Lin
         && other_end.is_some_and(|end| end.up && end.master == Some(bridge.index))
 }
 
-/// Creates the link between a gateway and the weave bridge. Returns its end in the latter.
-///
-/// # Errors
-/// If the link exists, a bridge is gone, or the kernel refuses a setting.
-pub async fn create_link(nl: &Netlink, bridge: &Link, weave_bridge: &Link) -> Result<Link, NetError> {
+async fn create_link(nl: &Netlink, bridge: &Link, weave_bridge: &Link) -> Result<Link, NetError> {
     let name = link_name(bridge);
     let other_name = name.replacen(WEAVE_END, DOCKER_END, 1);
     let pair = LinkVeth::new(&name, &other_name).build();

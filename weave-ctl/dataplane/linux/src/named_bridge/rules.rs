@@ -46,7 +46,11 @@ pub fn script(bridge: &str, mac: Mac, docker_bridge: &str, subnets: &BTreeSet<Ip
     }
 
     // Without its proxy, Docker relies on the bridge to translate the replies between neighbours, which never cross it here.
-    let hairpin = format!("iifgroup {GROUP:#x} oifgroup {GROUP:#x} ct status dnat masquerade\n");
+    // The same holds for clients of other runtimes, which reach the host through the weave bridge.
+    let hairpin = format!(
+        "oifgroup {GROUP:#x} ct status dnat iifgroup {GROUP:#x} masquerade\n\
+         oifgroup {GROUP:#x} ct status dnat iifname \"{bridge}\" masquerade\n"
+    );
 
     // Docker relies on the policy of `FORWARD` before release 28, and has no rules for IPv6 before 27. Without this, a machine
     // with a route to the subnet would reach the ports that aren't published, and containers those of the default network.

@@ -10,7 +10,7 @@ use weave_types::ipv6_range::Ipv6Range;
 use weave_types::network::{Entry, Holder, Network, Networks, State};
 
 use super::flow_cache::on_one_cpu;
-use super::spoof::{arp_frame, icmpv6, ipv6_with};
+use super::spoof::{arp_frame, behind_options, icmpv6, ipv6_with};
 use super::*;
 
 // An address of each network.
@@ -199,5 +199,30 @@ fn no_container_and_no_peer_passes_for_the_gateway() {
             let arrives = fixture.tc(program, &frame).0 == REDIRECT;
             assert_eq!(arrives, passes, "{program}, frame {number}");
         }
+    }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn no_container_advertises_the_gateways_ipv6_address() {
+    const ICMPV6: u8 = 58;
+    const OPTIONS: u8 = 60;
+
+    let mut fixture = Fixture::new("networks-gateway6");
+    fixture.join(LO, &[SHOP]);
+
+    let neighbour = icmpv6(136, "fd00::8:2", LOCAL_MAC);
+    let gateway = icmpv6(136, "fd00::8:fe", LOCAL_MAC);
+    let echo = icmpv6(128, "::", LOCAL_MAC);
+    let cases = [
+        (ICMPV6, neighbour, true),
+        (OPTIONS, behind_options(ICMPV6, &echo), true),
+        (OPTIONS, behind_options(ICMPV6, &gateway), false),
+        (ICMPV6, gateway, false),
+    ];
+
+    for (number, (next, payload, passes)) in cases.into_iter().enumerate() {
+        let (verdict, _) = fixture.tc("weave_port", &ipv6_with("fd00::8:1", next, &payload));
+        assert_eq!(verdict != DROP, passes, "frame {number}");
     }
 }

@@ -205,7 +205,7 @@ const ADVERTISEMENT: u8 = 136;
 const REDIRECT: u8 = 137;
 
 /// Returns an extension header of eight bytes in front of `rest`, whose type is `next`.
-fn behind_options(next: u8, rest: &[u8]) -> Vec<u8> {
+pub(crate) fn behind_options(next: u8, rest: &[u8]) -> Vec<u8> {
     [&[next, 0, 1, 4, 0, 0, 0, 0], rest].concat()
 }
 

@@ -4,7 +4,7 @@
 //! a pool, and a network that disagrees with the cluster is refused when a container asks for an address.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde_json::{Value, json};
@@ -25,12 +25,18 @@ const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
 /// Beginning of the ID of an IPv6 pool. The IPv4 subnet that implies it follows.
 const IPV6_POOL: &str = "weaveimplied-";
 
+/// IPv4 address, with the pool that it is from.
+struct PoolAddress {
+    pool: Pool,
+    addr: Address,
+}
+
 /// Latest address that Docker has got in each subnet. It asks for the same endpoint's IPv6 address next.
 #[derive(Default)]
-pub(crate) struct LatestAddresses(Mutex<BTreeMap<Cidr, Address>>);
+pub(crate) struct LatestAddresses(Mutex<BTreeMap<Cidr, PoolAddress>>);
 
 impl LatestAddresses {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Cidr, Address>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Cidr, PoolAddress>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -134,7 +140,9 @@ impl<B: Backend> Plugin<B> {
         let mac = mac_of(request)?;
 
         if let Some(subnet) = request.pool_id.strip_prefix(IPV6_POOL) {
-            return self.request_ipv6_address(subnet.parse()?, wanted, mac.is_some());
+            return self
+                .request_ipv6_address(subnet.parse()?, wanted, mac.is_some())
+                .await;
         }
 
         let pool = self.bridge_pool(&request.pool_id)?;
@@ -145,7 +153,7 @@ impl<B: Backend> Plugin<B> {
         }
     }
 
-    fn request_ipv6_address(
+    async fn request_ipv6_address(
         &self,
         subnet: Cidr,
         wanted: Option<IpAddr>,
@@ -156,13 +164,17 @@ impl<B: Backend> Plugin<B> {
         }
 
         let latest = self.latest.lock().remove(&subnet);
-        let addr = latest.ok_or(Refusal::NotRunning)?;
-        let implied = self.implied(Cidr { addr, ..subnet })?;
+        let PoolAddress { pool, addr } = latest.ok_or(Refusal::NotRunning)?;
 
-        match wanted {
-            Some(other) if other != implied.ip() => Err(Refusal::NamedIpv6),
-            _ => Ok(implied),
-        }
+        let refusal = match self.implied(Cidr { addr, ..subnet }) {
+            Ok(implied) if wanted.is_none_or(|wanted| wanted == implied.ip()) => return Ok(implied),
+            Ok(_) => Refusal::ChosenIpv6,
+            Err(refusal) => refusal,
+        };
+
+        // Docker gives up the endpoint without releasing its IPv4 address, and the network's next endpoint would wait for its veth.
+        let _ = self.end_endpoint(pool, addr.into()).await;
+        Err(refusal)
     }
 
     async fn request_for_endpoint(&self, pool: Pool, wanted: &str, mac: Mac) -> Result<IpNetwork, Refusal> {
@@ -181,7 +193,10 @@ impl<B: Backend> Plugin<B> {
         };
         let refusal = match lifecycle.request_address(request).await {
             Some(Ok(_)) => {
-                self.latest.lock().insert(address.network(), address.addr);
+                let addr = address.addr;
+                self.latest
+                    .lock()
+                    .insert(address.network(), PoolAddress { pool, addr });
                 return Ok(taken);
             }
             Some(Err(refusal)) => refusal.into(),
@@ -209,15 +224,20 @@ impl<B: Backend> Plugin<B> {
         let Some(IpAddr::V4(address)) = parse_address(&request.address)? else {
             return Ok(());
         };
-        let pool = self.bridge_pool(&request.pool_id)?;
 
         // Docker has deleted the veth. It sends no other notice of the endpoint's end.
+        self.end_endpoint(self.bridge_pool(&request.pool_id)?, address)
+            .await
+    }
+
+    /// Removes all that weave has for the endpoint with this address, and releases the address.
+    async fn end_endpoint(&self, pool: Pool, address: Ipv4Addr) -> Result<(), Refusal> {
         let endpoint = veth::endpoint_id(address);
         self.leave(&endpoint).await;
         self.delete_endpoint(&endpoint).await;
 
         // The gateway and the auxiliary addresses of a network that Docker has failed to create were never allocated.
-        match self.release_address(pool, &request.address).await {
+        match self.release_address(pool, &address.to_string()).await {
             Err(Refusal::Allocator(_)) => Ok(()),
             released => released,
         }

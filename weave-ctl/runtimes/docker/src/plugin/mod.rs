@@ -83,6 +83,10 @@ pub(crate) enum Refusal {
          with 'weave network create' or 'weave compose setup'"
     )]
     NamedIpv6,
+    #[error(
+        "on a named network, the IPv6 address follows from the IPv4 address: omit --ip6, and choose it with --ip"
+    )]
+    ChosenIpv6,
     #[error("a named network has one subnet: give --subnet at most once")]
     SeveralSubnets,
     #[error(
