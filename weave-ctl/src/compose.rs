@@ -97,7 +97,7 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
             } else {
                 out(&format!("Removed {}.\n", removed.join(" and ")));
                 out(
-                    "Next: 'docker compose down'. After that, 'up' starts all services on this host, without weave: policies and \
+                    "Next: 'docker compose down', if the project is still up. After that, 'up' starts all services on this host, without weave: policies and \
                      the label weave.egress no longer restrict them.\n",
                 );
             }

@@ -97,7 +97,7 @@ fn change_advice(network: &Network) -> String {
     let name = &network.name;
     format!(
         "to change it, first remove it on all hosts that 'weave network inspect {name}' lists, \
-         with 'docker compose down' or 'weave network rm {name}'"
+         with 'weave network rm {name}', or in a project with 'docker compose down' and 'weave compose undo'"
     )
 }
 

@@ -115,9 +115,9 @@ pub async fn remove(name: NetworkName, env: &Env) -> Outcome {
             let users = existing.remove_if_unused(&plugin).await;
             let users = users.map_err(|error| failure!("Cannot remove Docker's network {name}: {error}"))?;
             if !users.is_empty() {
-                let ids = Vec::from_iter(users.iter().map(|id| format!("{id:.12}"))).join(" ");
+                let names = users.join(" ");
                 bail!(
-                    "Containers on this host still use the network {name}. Remove or disconnect them first: {ids}"
+                    "Containers on this host still use the network {name}. Remove or disconnect them first: {names}"
                 );
             }
             note(&format!("Removed Docker's network {name} from this host."));

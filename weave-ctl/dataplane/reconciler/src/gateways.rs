@@ -56,7 +56,7 @@ impl Gateways {
 
         let found = named_bridge::find(nl, gateway, &config.options.weave_bridge).await?;
         let bridge =
-            found.with_context(|| format!("no bridge of Docker has the address {}", gateway.ip()))?;
+            found.with_context(|| format!("no bridge of Docker has the address {}; create the network without the option inhibit_ipv4 and the gateway mode isolated", gateway.ip()))?;
 
         let mac = gateway_mac(entry);
         let is_taken_over = bridge.is_gateway && bridge.mac == Some(mac);

@@ -16,6 +16,8 @@ use crate::{Failure, Outcome};
 pub(super) const BRIDGE: &str = "bridge";
 /// Network and IPAM drivers that a bridge with weave's IPAM driver takes the place of.
 const REPLACED_DRIVERS: [&str; 6] = ["", "default", BRIDGE, "overlay", "weave", "weavemesh"];
+/// Beginning of the names of the bridge's options for the two address families.
+const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_";
 
 /// What the plan depends on, besides the project.
 #[derive(Debug)]
@@ -40,6 +42,15 @@ pub(super) struct DockerNetwork {
     pub subnet: Option<Cidr>,
     /// Option [`STATIC_ADDRESSES`]; empty if there is none.
     pub static_addresses: String,
+}
+
+impl DockerNetwork {
+    /// Returns whether this is a local network whose route would conflict with a network of the cluster that has this subnet.
+    fn is_in_the_way_of(&self, subnet: Option<Cidr>) -> bool {
+        let both = self.subnet.zip(subnet);
+
+        !self.is_on_weave && both.is_some_and(|(own, wanted)| own.range().overlaps(wanted.range()))
+    }
 }
 
 /// Network that moves to weave.
@@ -166,9 +177,15 @@ impl Plan {
             ));
         }
 
-        let mut options = Map::new();
-        let addresses = join(project.static_addresses(key), ",");
         let existing = host.docker_networks.get(&network.name);
+        if existing.is_some_and(|existing| existing.is_in_the_way_of(subnet)) {
+            bail!(
+                "Docker still uses its subnet for the project's old network. Run 'docker compose down', and repeat this command."
+            );
+        }
+
+        let mut options = without_isolated_mode(network);
+        let addresses = join(project.static_addresses(key), ",");
         self.needs_down |= existing.is_some_and(|existing| {
             existing.driver != BRIDGE || !existing.is_on_weave || existing.static_addresses != addresses
         });
@@ -252,10 +269,12 @@ impl Move {
         ipv4["subnet"] = json!(created.network.subnet);
         ipv4["gateway"] = json!(created.network.gateway);
 
+        // With IPv6, Docker passes a published port's IPv6 clients to the container's IPv6 address, where it may not listen.
+        let ipv6 = created.ipv6_subnet.as_ref().filter(|_| given.enable_ipv6);
+        self.has_ipv6 = ipv6.is_some();
+
         self.subnets = vec![ipv4];
-        self.subnets
-            .extend(created.ipv6_subnet.iter().map(|subnet| json!({"subnet": subnet})));
-        self.has_ipv6 = created.ipv6_subnet.is_some();
+        self.subnets.extend(ipv6.map(|subnet| json!({"subnet": subnet})));
 
         self.options.extend(bridge_options(created));
 
@@ -294,6 +313,20 @@ fn check_options(network: &Network) -> Outcome {
     }
 
     Ok(())
+}
+
+/// Returns the options that replace the gateway mode `isolated`. That mode leaves the bridge of an internal network without the
+/// address by which weave finds it, and weave keeps the containers of such a network from their host anyway.
+fn without_isolated_mode(network: &Network) -> Map<String, Value> {
+    let mut options = Map::new();
+
+    for (name, value) in &network.driver_opts {
+        if network.internal && name.starts_with(GATEWAY_MODE) && value == "isolated" {
+            options.insert(name.clone(), "nat".into());
+        }
+    }
+
+    options
 }
 
 /// Returns whether an entry of `ipam.config` has an IPv6 subnet.

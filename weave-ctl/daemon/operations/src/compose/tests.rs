@@ -11,6 +11,7 @@ fn host() -> Host {
         let network = DockerNetwork {
             driver: "bridge".to_owned(),
             is_on_weave,
+            subnet: "172.25.0.0/24".parse().ok(),
             ..DockerNetwork::default()
         };
         (name.to_owned(), network)
@@ -46,7 +47,7 @@ fn networks_section(project: &Project, plan: &mut Plan) -> String {
             gateway: request.gateway.or(Some(subnet.host_range().start.into())),
             ..NetworkInfo::of_default(Some(subnet))
         },
-        ipv6_subnet: None,
+        ipv6_subnet: request.subnet.is_none().then(|| "fd77::8:0/118".parse().unwrap()),
         mtu: 1376,
         weave_bridge: "weave".to_owned(),
     };
@@ -164,6 +165,21 @@ fn ipv4_settings_stay_and_those_of_ipv6_are_dropped() {
 }
 
 #[test]
+fn docker_gets_ipv6_if_the_project_asks_for_it_and_always_a_gateway() {
+    for (network, expected) in [
+        ("", "enable_ipv6: false"),
+        ("enable_ipv6: true", "enable_ipv6: true"),
+        (
+            "internal: true, driver_opts: {com.docker.network.bridge.gateway_mode_ipv4: isolated}",
+            r#"gateway_mode_ipv4":"nat""#,
+        ),
+    ] {
+        let text = networks_section(&project("", network), &mut planned(network));
+        assert!(text.contains(expected), "{text}");
+    }
+}
+
+#[test]
 fn a_network_is_refused_only_if_this_host_uses_it() {
     for (network, advice) in [
         (
@@ -171,6 +187,10 @@ fn a_network_is_refused_only_if_this_host_uses_it() {
             "10.47.252.0/22 of the network other",
         ),
         ("name: weave", "external: true"),
+        (
+            "name: shop_old, ipam: {config: [{subnet: 172.25.0.0/24}]}",
+            "docker compose down",
+        ),
         (
             "driver_opts: {com.docker.network.bridge.enable_icc: 'false'}",
             "policy",

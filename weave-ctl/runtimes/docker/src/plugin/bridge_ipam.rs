@@ -181,7 +181,12 @@ impl<B: Backend> Plugin<B> {
         let Containers { host, lifecycle } = self.containers.as_ref().ok_or(Refusal::NotRunning)?;
         let network_id = self.bridge_with(pool).await?;
 
-        let taken = self.request_address(pool, wanted).await?;
+        let taken = match self.request_address(pool, wanted).await {
+            Err(Refusal::Allocator(error @ weave_endpoints::Error::Claim(_))) => {
+                return Err(Refusal::Unclaimed(error));
+            }
+            taken => taken?,
+        };
         let address = ipv4(&[taken]).next().ok_or(Refusal::Outside(taken.ip()))?;
 
         let request = AddressRequest {

@@ -128,6 +128,11 @@ pub(crate) enum Refusal {
     /// Refusal of the allocator, worded as by Weave Net's plugin, which calls its daemon over HTTP.
     #[error("400 Bad Request: {0}\n")]
     Allocator(weave_endpoints::Error),
+    /// The same for a chosen address on a named network, where no script expects Weave Net's words.
+    #[error(
+        "{0}. If 'weave ls' shows a container with this address, remove that one first, or choose another address"
+    )]
+    Unclaimed(weave_endpoints::Error),
     #[error("Unable to decode JSON payload: {0}")]
     Json(#[from] serde_json::Error),
     #[error(transparent)]

@@ -74,10 +74,19 @@ impl Network {
 #[serde(rename_all = "PascalCase", default)]
 struct Container {
     id: String,
+    /// Names with a leading slash; only in a list.
+    names: Vec<String>,
     network_settings: Value,
 }
 
 impl Container {
+    /// Returns the name of a listed container. Its other names are those of links, which have a further slash.
+    fn name(&self) -> &str {
+        let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
+
+        names.find(|name| !name.contains('/')).unwrap_or(&self.id)
+    }
+
     /// Returns the settings for `network`, or for an earlier one with its name. Until its first start, a container has them
     /// under the name or the part of the ID that its user has given.
     fn endpoint(&self, network: &Network) -> Option<&Value> {

@@ -48,7 +48,7 @@ impl Existing {
         (own != network.subnet?).then_some(own)
     }
 
-    /// Removes the network unless containers refer to it, running or not. Returns their IDs.
+    /// Removes the network unless containers refer to it, running or not. Returns their names.
     ///
     /// # Errors
     /// If the engine refuses or is unreachable.
@@ -57,7 +57,7 @@ impl Existing {
         if users.is_empty() {
             delete(&plugin.docker, &self.network).await?;
         }
-        Ok(users.into_iter().map(|user| user.id).collect())
+        Ok(users.iter().map(|user| user.name().to_owned()).collect())
     }
 }
 
