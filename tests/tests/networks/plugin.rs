@@ -80,8 +80,8 @@ fn docker_networks_are_named_networks() {
         two.sh("docker run --rm --net=spare box true")?;
         one.wait_ping("web", "172.29.7.77")?;
         two.wait_ping("client", address(&one, "web", "front")?)?;
-        check_gwbridge(&one)?;
-        // Docker would have given this subnet to its gateway bridge.
+
+        // Docker would give this subnet to its next bridge.
         one.weave(&["network", "create", "--subnet=172.18.0.0/16", "usual"])?
             .ok()?;
         wait_for("the reservation", LIMIT, || {
@@ -94,8 +94,14 @@ fn docker_networks_are_named_networks() {
         wait_for("the end of the reservation", LIMIT, || {
             Ok((!one.sh("ip route")?.contains("172.18.0.0 ")).then_some(()))
         })?;
-        let routes = two.host().sh("docker exec db ip route")?;
-        ensure!(!routes.contains("default"), "{routes}");
+        check_gwbridge(&one)?;
+
+        // Docker 20.10 gives even the containers of an internal bridge a default route.
+        refuses(
+            &two,
+            "docker exec db ping -c 1 -W 1 172.29.7.1",
+            "100% packet loss",
+        )?;
 
         for engine in [&two, &one] {
             refuses(

@@ -42,8 +42,6 @@ pub enum StartStep {
     DelayEngine,
     /// Renames the container's end of the interface, so that the start fails unless [`Self::RevealInterface`] follows.
     HideInterface,
-    /// Creates `docker_gwbridge` in a suitable subnet, before Docker does.
-    PrepareGatewayBridge,
     /// Waits until the engine has run into [`Self::DelayEngine`].
     WaitForEngine,
     /// Filters the interfaces that Docker has created for the container, but not yet moved into it.
@@ -546,7 +544,6 @@ fn plan_with_namespace(needs_guard: bool) -> Vec<Stage> {
     }
 
     plan.extend([
-        Stage::Optional(StartStep::PrepareGatewayBridge),
         Stage::AnswerJoin,
         Stage::Optional(StartStep::ServeDns),
         Stage::AwaitInfoCall,
@@ -566,7 +563,6 @@ fn plan_with_delay(is_restricted: bool) -> Vec<Stage> {
         vec![
             Stage::Required(StartStep::DelayEngine),
             Stage::Required(StartStep::HideInterface),
-            Stage::Optional(StartStep::PrepareGatewayBridge),
             Stage::AnswerJoin,
             Stage::Required(StartStep::WaitForEngine),
             Stage::Required(StartStep::FilterPendingInterfaces),
@@ -578,7 +574,6 @@ fn plan_with_delay(is_restricted: bool) -> Vec<Stage> {
     } else {
         vec![
             Stage::Optional(StartStep::DelayEngine),
-            Stage::Optional(StartStep::PrepareGatewayBridge),
             Stage::AnswerJoin,
             Stage::Optional(StartStep::WaitForEngine),
             Stage::Optional(StartStep::FilterPendingInterfaces),

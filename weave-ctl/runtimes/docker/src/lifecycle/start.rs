@@ -101,7 +101,6 @@ impl StartJob {
             StartStep::Guard => self.guard().await?,
             StartStep::DelayEngine => self.delay = Some(Arc::new(StartDelay::begin(&self.namespace_path)?)),
             StartStep::HideInterface => plugin_pair::hide(self.netlink(), &self.port).await?,
-            StartStep::PrepareGatewayBridge => finishing::prepare_gateway_bridge(&self.host).await,
             StartStep::WaitForEngine => self.wait_for_engine().await?,
             StartStep::FilterPendingInterfaces => self.filter_pending().await?,
             StartStep::ServeDns => self.serve_dns().await,

@@ -24,7 +24,6 @@ use crate::inspect::{DockerContainer, NetworkEndpoint};
 use crate::lookup::{self, ContainerState};
 use crate::plugin::container_dns::RESOLVER;
 use crate::plugin::finishing::{self, Occasion};
-use crate::plugin::gateway_bridge;
 use crate::plugin::options::Known;
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
 use crate::{image, internals};
@@ -441,9 +440,7 @@ impl UpdateJob {
     }
 
     async fn confine_on_gateway_bridge(&self) -> Result<(), StepError> {
-        let netlink = self.endpoints().netlink();
-        let confined =
-            gateway_bridge::confine(netlink, &self.host.docker, self.id.as_str(), &self.opened()?.ns);
+        let confined = finishing::confine(&self.host, self.id.as_str(), &self.opened()?.ns);
 
         match confined.await {
             Err(error @ NetError::NoDocker { .. }) => Err(error.into()),

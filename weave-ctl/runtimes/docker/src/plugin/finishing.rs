@@ -5,16 +5,16 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use serde_json::Value;
 use weave_endpoints::on_host;
 use weave_linux::hosts_file::{self, Lines};
 use weave_linux::omissions::Function;
 use weave_linux::plugin_pair::{self, Interface};
-use weave_linux::{NetError, Netlink, Netns, gwbridge, routes};
+use weave_linux::{NetError, Netlink, Netns, gwbridge, parse_mac, routes};
+use weave_types::address::network;
 
-use super::gateway_bridge;
-use super::options::Known;
 use crate::lifecycle::DockerHost;
-use crate::{DockerContainer, availability};
+use crate::{DockerContainer, client};
 
 const HAIRPIN: Function = Function {
     effect: "weave containers on this host can't reach the published ports at the host's address",
@@ -28,28 +28,6 @@ pub(crate) enum Occasion {
     Join,
     /// Docker has described the running container.
     Update,
-}
-
-/// Gives `docker_gwbridge` a subnet that suits named networks. That is possible only before its first container.
-pub(crate) async fn prepare_gateway_bridge(host: &DockerHost) {
-    if !host.networks.all().values().any(Known::is_named) || !availability::is_serving() {
-        return;
-    }
-
-    let _only_one = host.endpoints.lock(gwbridge::NAME).await;
-    let routes = weave_types::routes::read().unwrap_or_default();
-    if routes.iter().any(|route| route.device == gwbridge::NAME) {
-        return;
-    }
-
-    let table = host.endpoints.control().node.networks();
-    let mut taken = Vec::from_iter(routes.iter().map(|route| route.destination));
-    taken.extend(table.all().iter().map(|entry| entry.network.subnet));
-    taken.extend(host.endpoints.control().host.config().range);
-
-    if let Err(error) = gateway_bridge::create_missing(&host.docker, &taken).await {
-        tracing::info!(%error, "leaving the creation of docker_gwbridge to Docker");
-    }
 }
 
 /// Runs all steps in a container.
@@ -80,6 +58,33 @@ pub(crate) async fn complete(
     );
 
     Ok(())
+}
+
+/// Confines the container with the full ID `id` to the addresses that Docker has recorded for it on `docker_gwbridge`. They replace
+/// those that were read in the starting container.
+pub(crate) async fn confine(host: &DockerHost, id: &str, ns: &Netns) -> Result<(), NetError> {
+    let Some(port) = gwbridge::Port::find(host.endpoints.netlink(), ns).await? else {
+        return Ok(());
+    };
+
+    let path = format!("/networks/{}", gwbridge::NAME);
+    let described: Value = client::get(&host.docker, &path)
+        .await
+        .map_err(|error| NetError::NoDocker {
+            host: host.docker.clone(),
+            reason: error.to_string(),
+        })?;
+
+    let endpoint = &described["Containers"][id];
+    let Some(mac) = endpoint["MacAddress"].as_str().and_then(parse_mac) else {
+        // The container has left meanwhile.
+        return Ok(());
+    };
+
+    let texts = [&endpoint["IPv4Address"], &endpoint["IPv6Address"]];
+    let addresses: Vec<_> = texts.iter().filter_map(|text| network(text.as_str()?)).collect();
+
+    port.confine(mac, &addresses).await
 }
 
 /// Removes the lines for an endpoint that has left its container from the hosts file.

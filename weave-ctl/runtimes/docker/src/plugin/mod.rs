@@ -12,7 +12,6 @@ mod bridge_ipam;
 pub(crate) mod container_dns;
 pub(crate) mod driver;
 pub(crate) mod finishing;
-pub(crate) mod gateway_bridge;
 pub(crate) mod ipam;
 mod listing;
 mod named;
