@@ -14,8 +14,8 @@ use nix::sys::time::TimeSpec;
 
 /// Maximum number of datagrams per call.
 pub(crate) const MAX_BATCH: usize = 32;
-/// Maximum length of a query, in bytes; longer datagrams are dropped.
-const MAX_QUERY: usize = 2048;
+/// Maximum length of a query, in bytes. Longer datagrams are dropped, and a connection with a longer query is closed.
+pub(crate) const MAX_QUERY: usize = 2048;
 
 /// Addresses of a datagram's client and of this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

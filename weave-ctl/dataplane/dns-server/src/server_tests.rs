@@ -554,6 +554,30 @@ async fn truncated_responses_make_clients_use_tcp() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_connection_that_announces_an_overlong_query_is_closed() {
+    let upstream = UpstreamServer::new(loopback(97, 0), with_address([192, 0, 2, 97]));
+    let (server, _dir) = start_with(&[&upstream], TIMEOUT);
+
+    let mut message = query("long.example.", 1).to_vec().unwrap();
+    message.resize(4096, 0);
+
+    let mut stream = connect(server.handle().address());
+    stream
+        .write_all(&[&4096u16.to_be_bytes()[..], &message].concat())
+        .unwrap();
+
+    let closed = read_frame(&mut stream).unwrap_err().kind();
+    assert!(
+        matches!(
+            closed,
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+        ),
+        "{closed}"
+    );
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn changed_upstream_servers_are_used() {
     let old = UpstreamServer::new(loopback(39, 0), with_address([192, 0, 2, 39]));
     let new = UpstreamServer::new(loopback(40, old.address.port()), with_address([192, 0, 2, 40]));

@@ -20,6 +20,7 @@ use weave_names::containers::Asker;
 use weave_types::sockopt;
 
 use super::answer::{ResponseBuilder, Verdict, put_servfail};
+use super::batch::MAX_QUERY;
 use super::cache::{put_answer, put_key};
 use super::held::{self, Request};
 use super::quota::Quota;
@@ -93,7 +94,7 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
     loop {
         let mut ready = VecDeque::new();
         while waiting.len() < MAX_PENDING
-            && let Some(request) = take_frame(&mut read)
+            && let Some(request) = take_frame(&mut read)?
         {
             until = Instant::now() + IDLE_TIMEOUT;
             let mut out = Vec::new();
@@ -204,12 +205,26 @@ pub(crate) async fn resolve_upstream(
     out
 }
 
-/// Removes the next complete query from the bytes read so far.
-fn take_frame(read: &mut Vec<u8>) -> Option<Vec<u8>> {
-    let length = usize::from(u16::from_be_bytes(*read.first_chunk()?));
-    let frame = read.get(2..2 + length)?.to_vec();
-    read.drain(..2 + length);
-    Some(frame)
+/// Removes the next complete query from the bytes read so far; `None` if more bytes are needed.
+///
+/// Fails for a query of more than [`MAX_QUERY`] bytes. Each container has its own connections, and could otherwise fill the
+/// daemon's memory with queries that wait.
+fn take_frame(read: &mut Vec<u8>) -> io::Result<Option<Vec<u8>>> {
+    let Some((prefix, rest)) = read.split_first_chunk() else {
+        return Ok(None);
+    };
+
+    let length = usize::from(u16::from_be_bytes(*prefix));
+    if length > MAX_QUERY {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+
+    let frame = rest.get(..length).map(<[u8]>::to_vec);
+    if frame.is_some() {
+        read.drain(..prefix.len() + length);
+    }
+
+    Ok(frame)
 }
 
 fn encode_frame(answer: Vec<u8>) -> Vec<u8> {
