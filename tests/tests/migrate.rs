@@ -328,7 +328,14 @@ fn migrate_keeps_the_options_and_leaves_nothing_behind() {
         let address = host.address().to_string();
         weave_net::create_container(
             &engine,
-            &["--host", &address, "--awsvpc", "--token=x", "--bufsz=4"],
+            &[
+                "--host",
+                &address,
+                "--awsvpc",
+                "--token=x",
+                "--bufsz=4",
+                "--password=",
+            ],
         )?;
 
         let refused = engine.weave(&["migrate"])?.fails_with(1)?;

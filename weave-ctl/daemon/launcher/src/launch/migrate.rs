@@ -92,6 +92,9 @@ impl Migration {
             // Unlike the container's arguments, these include `weave connect` and `weave forget`.
             args.mode.peers = state.direct_peers;
         }
+
+        // Weave Net takes an empty `--password` for a missing one, and then reads `WEAVE_PASSWORD`.
+        args.password.take_if(|password| password.is_empty());
         if args.password.is_none() && args.password_file().is_none() {
             args.password = container.password();
             args.mode.no_password |= args.password.is_none();
