@@ -29,12 +29,42 @@ pub(super) fn value(text: &str, name: &str) -> Option<String> {
     Some(value.trim().trim_matches(['"', '\'']).to_owned())
 }
 
+/// Who has chosen a file with variables.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The user has named it with `--env-file`.
+    User,
+    /// It is the `.env` that came with the project, whose author must not decide where weave writes.
+    Project,
+}
+
+/// Refuses a symbolic link, unless it leads to an existing file in or below its own directory.
+fn check_link(path: &Path) -> io::Result<()> {
+    if !path.is_symlink() {
+        return Ok(());
+    }
+
+    let path = std::path::absolute(path)?;
+    let directory = path.parent().unwrap_or(&path).canonicalize()?;
+    if path
+        .canonicalize()
+        .is_ok_and(|target| target.starts_with(directory))
+    {
+        return Ok(());
+    }
+
+    Err(io::Error::other(
+        "it is a link to no file of the project. If you trust where it leads, repeat this command with '--env-file .env'",
+    ))
+}
+
 /// Makes weave's line the last one, with this value of `COMPOSE_FILE`, or removes it. Returns whether the file has changed.
-pub(super) fn set_files(path: &Path, list: Option<&str>) -> io::Result<bool> {
+pub(super) fn set_files(path: &Path, origin: Origin, list: Option<&str>) -> io::Result<bool> {
     let old = match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         result => Some(result?),
     };
+
     let lines = old.iter().flat_map(|text| text.split_inclusive('\n'));
     let mut new = String::from_iter(lines.filter(|line| !is_ours(line)));
     if let Some(list) = list {
@@ -47,9 +77,14 @@ pub(super) fn set_files(path: &Path, list: Option<&str>) -> io::Result<bool> {
     if new == old.unwrap_or_default() {
         return Ok(false);
     }
+
+    if origin == Origin::Project {
+        check_link(path)?;
+    }
     if new.is_empty() {
         return fs::remove_file(path).map(|()| true);
     }
+
     // The file has secrets, and may be a link. Writing in place keeps its owner and mode, and it is never empty meanwhile.
     let file = fs::File::options()
         .write(true)

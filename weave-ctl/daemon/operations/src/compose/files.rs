@@ -64,6 +64,15 @@ impl Selection {
             .unwrap_or_else(|| self.base().join(".env"))
     }
 
+    /// Returns who has chosen [`Self::env_file`].
+    pub(super) fn env_file_origin(&self) -> dotenv::Origin {
+        if self.env_files.is_empty() {
+            dotenv::Origin::Project
+        } else {
+            dotenv::Origin::User
+        }
+    }
+
     fn separator(&self) -> String {
         self.variable("COMPOSE_PATH_SEPARATOR")
             .unwrap_or_else(|| ":".to_owned())

@@ -244,7 +244,7 @@ async fn release_networks(names: Vec<NetworkName>, env: &Env) {
 fn activate(done: &mut Setup, files: &Files, selection: &Selection, compose: &Compose<'_>) -> Outcome {
     if let Some(list) = files.list_for_env_file(selection) {
         let path = selection.env_file();
-        dotenv::set_files(&path, Some(&list)).map_err(cannot_change(&path))?;
+        dotenv::set_files(&path, selection.env_file_origin(), Some(&list)).map_err(cannot_change(&path))?;
         done.env_file = Some(path);
     }
     let is_loaded =
@@ -275,7 +275,9 @@ pub async fn undo(selection: &Selection, env: &Env) -> Result<Vec<String>, Failu
     }
     let mut removed = Vec::new();
     let path = selection.env_file();
-    if files.is_default_project(selection) && dotenv::set_files(&path, None).map_err(cannot_change(&path))? {
+    if files.is_default_project(selection)
+        && dotenv::set_files(&path, selection.env_file_origin(), None).map_err(cannot_change(&path))?
+    {
         removed.push(format!("weave's line in {}", path.display()));
     }
     for (file, text) in files.earlier() {

@@ -4,6 +4,7 @@ use std::fs;
 
 use weave_api_types::v1::networks::{CreatedNetwork, NetworkInfo};
 
+use super::dotenv::Origin;
 use super::*;
 
 fn host() -> Host {
@@ -299,18 +300,41 @@ fn an_image_is_built_only_where_a_service_needs_it() {
 fn the_line_in_a_linked_env_file_leaves_no_trace() {
     let directory = tempfile::tempdir().unwrap();
     let link = directory.path().join(".env");
-    assert!(dotenv::set_files(&link, Some("a:b")).unwrap() && dotenv::set_files(&link, None).unwrap());
+    assert!(
+        dotenv::set_files(&link, Origin::Project, Some("a:b")).unwrap()
+            && dotenv::set_files(&link, Origin::Project, None).unwrap()
+    );
     std::os::unix::fs::symlink("settings", &link).unwrap();
     let own = "COMPOSE_FILE=a\r\nSECRET=x\n";
     fs::write(&link, own).unwrap();
     assert!(
-        dotenv::set_files(&link, Some("a:b")).unwrap() && !dotenv::set_files(&link, Some("a:b")).unwrap()
+        dotenv::set_files(&link, Origin::Project, Some("a:b")).unwrap()
+            && !dotenv::set_files(&link, Origin::Project, Some("a:b")).unwrap()
     );
     let read = || fs::read_to_string(directory.path().join("settings")).unwrap();
     assert!(read().starts_with(&format!("{own}COMPOSE_FILE='a:b' #")));
     assert_eq!(dotenv::value(&read(), "COMPOSE_FILE").unwrap(), "a");
-    dotenv::set_files(&link, None).unwrap();
+    dotenv::set_files(&link, Origin::Project, None).unwrap();
     assert_eq!(read(), own);
+}
+
+#[test]
+fn a_link_out_of_the_project_is_followed_only_if_the_user_names_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let project = directory.path().join("shop");
+    fs::create_dir(&project).unwrap();
+
+    let link = project.join(".env");
+    let target = directory.path().join("elsewhere");
+    std::os::unix::fs::symlink("../elsewhere", &link).unwrap();
+
+    assert!(dotenv::set_files(&link, Origin::Project, Some("a")).is_err());
+    assert!(!target.exists());
+
+    fs::write(&target, "A=b\n").unwrap();
+    assert!(dotenv::set_files(&link, Origin::Project, Some("a")).is_err());
+    assert!(!dotenv::set_files(&link, Origin::Project, None).unwrap());
+    assert!(dotenv::set_files(&link, Origin::User, Some("a")).unwrap());
 }
 
 /// Writes the file as `setup` does.
