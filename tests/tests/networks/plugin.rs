@@ -132,17 +132,23 @@ fn docker_networks_are_named_networks() {
             "docker run --rm --net=plain box true",
             "weave network create plain",
         )?;
+        for options in [
+            "-d weave --subnet=10.9.0.0/24",
+            "-d weavemesh --ipam-driver weavemesh",
+        ] {
+            let create = format!("docker network create --internal {options} closed");
+            refuses(&one, &create, "weave network create --internal")?;
+        }
         for engine in [&one, &two] {
             engine
                 .host()
-                .sh("docker network create -d weave --internal --subnet=10.9.0.0/24 planned")?;
+                .sh("docker network create -d weave --subnet=10.9.0.0/24 planned")?;
             lab.grant(engine.host(), "10.9.0.0/24")?;
             engine.run("twin", "planned")?;
         }
         wait_printed(&one, &["doctor"], |found| found.contains("duplicate-address"))?;
-        wait_printed(&one, &["doctor"], |found| {
-            found.contains("planned is not isolated") && !found.contains("back is not isolated")
-        })?;
+        let found = one.weave(&["doctor"])?.stdout;
+        ensure!(!found.contains("back is not isolated"), "{found}");
 
         // A network that Docker removes while the daemon is away is released.
         wait_printed(&one, &["network", "ls"], |listed| listed.contains("spare"))?;

@@ -191,6 +191,9 @@ impl<B: Backend> Plugin<B> {
         if known.is_named() && subnets.len() > 1 {
             return Err(Refusal::SeveralSubnets);
         }
+        if known.internal && !known.is_named() {
+            return Err(Refusal::NotInternal);
+        }
         self.add_network(&request.network_id, known)
     }
 

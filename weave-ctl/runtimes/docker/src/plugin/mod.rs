@@ -89,6 +89,11 @@ pub(crate) enum Refusal {
     #[error("a named network has one subnet: give --subnet at most once")]
     SeveralSubnets,
     #[error(
+        "this network would be a part of the default network, so --internal would not isolate it: run 'weave network create \
+         --internal NAME' instead, or omit --internal"
+    )]
+    NotInternal,
+    #[error(
         "Docker accepts no subnet for this network, because a route or nameserver of this host overlaps weave's \
          allocation range: remove that (see 'ip route'), or give --subnet"
     )]

@@ -350,7 +350,7 @@ impl<B: Backend> Plugin<B> {
             has_refusal |= checked.is_err();
             let notice = match checked {
                 _ if self.networks.get(&id).is_none() => None,
-                // Weave Net accepts such a network, so it is not refused.
+                // Only a new network of this kind is refused. Weave Net may have created this one.
                 Ok(None) if known.internal => Some(Notice::NotInternal(format!(
                     "Docker's network {name} is not isolated despite --internal, because it is a part of the default network"
                 ))),
