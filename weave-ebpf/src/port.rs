@@ -16,9 +16,11 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     let (Some(config), Some(mut eth)) = (config(), eth(ctx)) else {
         return OK;
     };
+
     if !learn::is_valid_source(ctx, eth.src_addr) || !spoof::has_consistent_protocol(ctx, &eth) {
         return DROP;
     }
+
     let port = ifindex(ctx);
     match source(port) {
         Some(source) if !spoof::is_genuine(ctx, &eth, source) => {
@@ -28,9 +30,11 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
         None if !spoof::is_plain(ctx, &eth) => return DROP,
         _ => {}
     }
+
     if cleared.sender != port && !networks::admits(ctx, 0, port) {
         return networks::refuse(ctx, config, &eth);
     }
+
     // Without a VXLAN device, the bridge forwards the frame, to Open vSwitch or sleeve. The filters of network policy and
     // of bandwidth limits come next.
     if config.vxlan_ifindex == 0 {
@@ -39,6 +43,7 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     if !policy::allows(ctx, port, Direction::Egress) {
         return DROP;
     }
+
     let is_limited = learn::local(config, eth.src_addr, port);
     if resolve::is_message(ctx, &eth, 0)
         && resolve::handle_local_message(ctx, &mut eth, true)
@@ -46,6 +51,7 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     {
         return redirect(port);
     }
+
     let to = if is_group(eth.dst_addr) {
         None
     } else {
@@ -57,6 +63,7 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     {
         return verdict;
     }
+
     let peer = match to {
         Some(to) if to.flags & MacEntry::LOCAL == 0 => allowed::route(ctx, config, to.peer.into()),
         _ => allowed::ALL,
@@ -64,6 +71,7 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     if peer == allowed::NOBODY {
         return DROP;
     }
+
     if is_limited {
         return pass_to_bridge(ctx, &eth, peer, NEXT);
     }
@@ -73,6 +81,7 @@ pub fn ingress(ctx: &TcContext, cleared: Cleared) -> i32 {
     if peer != allowed::ALL {
         return send_to_peer(ctx, config, &eth, peer, Origin::Port);
     }
+
     match to {
         // For a frame to its own port the bridge's hairpin mode decides.
         Some(to) if to.skips_bridge() && to.ifindex != port => {

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, bail};
 use weave_common::networks::Gateway;
 use weave_linux::link::Link;
 use weave_linux::named_bridge::routes::{self, HostRoute};
@@ -55,8 +55,13 @@ impl Gateways {
             .context("the network has just been removed")?;
 
         let found = named_bridge::find(nl, gateway, &config.options.weave_bridge).await?;
-        let bridge =
-            found.with_context(|| format!("no bridge of Docker has the address {}; create the network without the option inhibit_ipv4 and the gateway mode isolated", gateway.ip()))?;
+        let Some(bridge) = found else {
+            bail!(
+                "no bridge of Docker has the address {}; create the network without the option inhibit_ipv4 and the gateway \
+                 mode isolated",
+                gateway.ip()
+            );
+        };
 
         let mac = gateway_mac(entry);
         let is_taken_over = bridge.is_gateway && bridge.mac == Some(mac);

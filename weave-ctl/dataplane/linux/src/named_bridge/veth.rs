@@ -40,7 +40,7 @@ pub async fn waiting(nl: &Netlink, bridge: u32) -> Result<Vec<Link>, NetError> {
 
 /// Returns whether the host end of a veth reaches nothing yet, and may still become a port of the weave bridge.
 ///
-/// That holds on a bridge that weave has taken over. It also holds for a veth that is down and on no bridge: Docker 28 creates
+/// A veth waits on a bridge that weave has taken over, and also while it is down and on no bridge: Docker 28 creates
 /// the other end inside the container, and only then adds this one to its bridge.
 ///
 /// # Errors
