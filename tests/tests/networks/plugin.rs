@@ -146,9 +146,9 @@ fn docker_networks_are_named_networks() {
             lab.grant(engine.host(), "10.9.0.0/24")?;
             engine.run("twin", "planned")?;
         }
-        wait_printed(&one, &["doctor"], |found| found.contains("duplicate-address"))?;
-        let found = one.weave(&["doctor"])?.stdout;
-        ensure!(!found.contains("back is not isolated"), "{found}");
+        wait_printed(&one, &["doctor"], |found| {
+            found.contains("duplicate-address") && !found.contains("back is not isolated")
+        })?;
 
         // A network that Docker removes while the daemon is away is released.
         wait_printed(&one, &["network", "ls"], |listed| listed.contains("spare"))?;

@@ -71,9 +71,11 @@ pub(super) async fn collect(env: &Env) -> Observations {
             facts.volumes = super::volumes::find().await;
         }
     }
+
     if no_daemon && root {
         facts.data = data(&env.paths.data_dir);
     }
+
     if let Ok(nl) = Netlink::current().await
         && let Ok(links) = nl.links().await
     {
@@ -90,11 +92,13 @@ pub(super) async fn collect(env: &Env) -> Observations {
                 }
             }
         }
+
         if report.is_some() && root {
             let records = container::all_records(&env.client(), TIMEOUT).await;
             facts.holders = holders(&records);
             facts.cut_off = cut_off(records).await;
         }
+
         // A report without `process` comes from Weave Net, which does not create these firewall rules.
         if root && report.as_ref().is_some_and(|report| report.process.is_some()) {
             let checked = firewall(&mut facts, env, &nl, &links, report.as_ref());
@@ -102,12 +106,14 @@ pub(super) async fn collect(env: &Env) -> Observations {
                 facts.port_rules = PortRules::Unchecked(late.to_string());
             }
         }
+
         if no_daemon {
             let exists = |index| links.iter().any(|link| link.index == index);
             let stale = attach::stale_pins(&env.paths.bpf_dir, exists);
             facts.stale_pins = stale.map(|pin| pin.display().to_string()).collect();
             facts.port_users = port_users(env);
         }
+
         if let Some(ipam) = report.as_ref().and_then(|report| report.ipam.as_ref()) {
             let bridges = own_bridges(env, report.as_ref());
             let ours: Vec<&str> = bridges.iter().map(String::as_str).collect();
@@ -119,6 +125,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
             facts.ipv6_overlap = overlap_of(ipam.ipv6_prefix.as_deref()).await;
         }
     }
+
     Observations { report, facts }
 }
 

@@ -124,12 +124,14 @@ pub async fn remove(name: NetworkName, env: &Env) -> Outcome {
         }
     }
 
-    let removed = client.send(&RemoveNetwork { name: name.clone() }).await;
+    let Err(refusal) = client.send(&RemoveNetwork { name: name.clone() }).await else {
+        return Ok(());
+    };
 
     // A network that only Docker has held has ended with Docker's.
     let networks = client.send(&ListNetworks).await?.networks;
     if networks.iter().any(|network| network.name == name.as_str()) {
-        removed?;
+        return Err(refusal);
     }
 
     Ok(())

@@ -86,17 +86,20 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
     };
     let arrived = established_at(&stream)?;
     shared.wait_until_identified().await;
+
     let mut builder = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
     let mut waiting = FuturesUnordered::new();
     let mut read = Vec::new();
     let mut is_open = true;
     let mut until = Instant::now() + IDLE_TIMEOUT;
+
     loop {
         let mut ready = VecDeque::new();
         while waiting.len() < MAX_PENDING
             && let Some(request) = take_frame(&mut read)?
         {
             until = Instant::now() + IDLE_TIMEOUT;
+
             let mut out = Vec::new();
             let client = shared.identify(shared.networks().client(Transport::Tcp, from, local_address));
             let verdict = shared.answer(
@@ -108,6 +111,7 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
                 &mut out,
             );
             shared.counters.count(verdict);
+
             let request = Request {
                 message: request,
                 from,
@@ -130,6 +134,7 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
                 _ => ready.push_back(out),
             }
         }
+
         let answer = if !ready.is_empty() {
             ready.into_iter().flat_map(encode_frame).collect()
         } else if !is_open && waiting.is_empty() {

@@ -29,12 +29,12 @@ pub(super) fn value(text: &str, name: &str) -> Option<String> {
     Some(value.trim().trim_matches(['"', '\'']).to_owned())
 }
 
-/// Who has chosen a file with variables.
+/// Source of the path of a file with variables.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// The user has named it with `--env-file`.
+    /// The user has named the file with `--env-file`.
     User,
-    /// It is the `.env` that came with the project, whose author must not decide where weave writes.
+    /// The project has come with the file as `.env`. Its author must not decide where weave writes.
     Project,
 }
 

@@ -64,7 +64,7 @@ impl Selection {
             .unwrap_or_else(|| self.base().join(".env"))
     }
 
-    /// Returns who has chosen [`Self::env_file`].
+    /// Returns whether the user or the project has chosen [`Self::env_file`].
     pub(super) fn env_file_origin(&self) -> dotenv::Origin {
         if self.env_files.is_empty() {
             dotenv::Origin::Project

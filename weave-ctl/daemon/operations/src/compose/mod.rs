@@ -114,7 +114,8 @@ pub async fn setup(selection: &Selection, mut choice: Option<Choice>, env: &Env)
     .join(" ");
     placement.check_ties(&command)?;
     placement.check_doubles(&running(&report, &project), &command)?;
-    // Otherwise the file may have come with a copy of the directory.
+
+    // Without `-p`, another project's file may have come with a copy of the directory, and can be replaced.
     if selection.name.is_some() {
         check_project_name(&files, &project, &host)?;
     }

@@ -162,11 +162,13 @@ impl<B: Backend> Plugin<B> {
             Some(multicast) => Some(multicast),
             None => options::multicast_of_request(request.options.as_ref())?,
         };
+
         let subnets = request.ipv4_data.iter().chain(&request.ipv6_data).flatten();
         // Docker's IPAM driver `null` gives no addresses, and calls that 0.0.0.0/0.
         let subnets = subnets.filter(|subnet| subnet.address_space != "null");
         let subnets = Vec::from_iter(subnets.filter_map(|subnet| network(&subnet.pool)));
         subnets.iter().copied().try_for_each(usable::subnet)?;
+
         let mut known = Known {
             multicast,
             internal: request.option("com.docker.network.internal") == Some(&Value::Bool(true)),
@@ -185,6 +187,7 @@ impl<B: Backend> Plugin<B> {
                 _ => Kind::Foreign,
             };
         }
+
         if known.is_named() && subnets.iter().any(IpNetwork::is_ipv6) {
             return Err(Refusal::NamedIpv6);
         }
@@ -194,6 +197,7 @@ impl<B: Backend> Plugin<B> {
         if known.internal && !known.is_named() {
             return Err(Refusal::NotInternal);
         }
+
         self.add_network(&request.network_id, known)
     }
 
