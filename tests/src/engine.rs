@@ -64,7 +64,7 @@ export GOGC=400
 PATH=${ENGINE_PATH:+$ENGINE_PATH:}$PATH
 exec dockerd --host "unix://$directory/docker.sock" --data-root "$directory/data" --exec-root "$directory/exec" \
     --pidfile "$directory/pid" --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/$group" \
-    --add-runtime "lab=$directory/runtime" --default-runtime lab "$@"
+    --add-runtime "lab-runc=$directory/runtime" --default-runtime lab-runc "$@"
 "#;
 
 /// Docker engine on a virtual host.

@@ -94,7 +94,7 @@ const TARGET: &str = "[Unit]\nDescription=A host of the lab\nDefaultDependencies
 /// Service unit of Docker, with the default options for networks.
 const DOCKER: &str = "[Unit]\nDescription=Docker\n[Service]\nType=notify\nDelegate=yes\nKillMode=process\n\
     ExecStart=dockerd \
-    --exec-opt native.cgroupdriver=cgroupfs --add-runtime lab=/usr/local/bin/lab-runtime --default-runtime lab\n";
+    --exec-opt native.cgroupdriver=cgroupfs --add-runtime lab-runc=/usr/local/bin/lab-runtime --default-runtime lab-runc\n";
 
 /// Running systemd.
 #[derive(Debug)]

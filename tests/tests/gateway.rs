@@ -113,6 +113,14 @@ fn a_flush_of_the_firewall_leaves_open_only_what_is_exposed() {
             reach(guest.netns(), &port_at(exposed, PORT)[..1], "host")?;
             check_closed(&[(web.netns(), &for_service)])?;
         }
+
+        // Only the rules that vouch for frames are left.
+        for command in ["nft 'flush ruleset ip6; flush ruleset inet'", &format!("nft '{firewall}'")] {
+            host.sh(command)?;
+            reach(guest.netns(), &port_at(exposed, PORT), "host")?;
+            check_closed(&[(web.netns(), &for_service)])?;
+        }
+
         host.sh(&format!("nft 'flush ruleset; {firewall}'"))?;
         reach(guest.netns(), &port_at(exposed, PORT), "host")?;
         check_closed(&[(web.netns(), &for_service)])?;

@@ -28,7 +28,7 @@ busybox wget -qO- http://127.0.0.1:6782/metrics"#;
 
 /// Work of which each round does one item. The count is odd, so that the hosts take turns at each.
 const IN_TURN: [&str; 3] = [
-    r#"retry docker run --rm --net=weave --name=sandbox-$n --label=weave.egress=web-$far:80,api-$n.example.org servers \
+    r#"retry docker run --rm --net=weave --name=sandbox-$n --cap-drop=NET_RAW --label=weave.egress=web-$far:80,api-$n.example.org servers \
         busybox sh -c "busybox nslookup denied-$n.example.org; busybox wget -qO- web-$far""#,
     "retry weave network create net-$n
      docker run --rm --net=net-$n --name=member-$n servers busybox true

@@ -36,6 +36,8 @@ pub(super) enum Change {
     /// Attaches a new container, or a known one again with another label, bandwidth limit and `--allow-source`.
     Attach(Container),
     Detach(usize),
+    /// Gives a container on a named network a name that the upstream resolvers have too.
+    ClaimOutsideName(usize),
     Expose {
         subnet: usize,
         without_masquerade: bool,
@@ -79,6 +81,8 @@ pub(super) trait Stage {
     fn change(&mut self, host: usize, change: &Change) -> Result<()>;
     /// Examines the present configuration. `seed` is for the random choices of that.
     fn examine(&mut self, seed: u64) -> Result<()>;
+    /// Examines only what WeaveDNS answers, and to whom.
+    fn examine_names(&mut self) -> Result<()>;
 }
 
 impl Config {
@@ -103,7 +107,9 @@ impl Config {
             }
             Change::Detach(number) => {
                 self.containers.remove(&number);
+                self.claimant.take_if(|claimant| *claimant == number);
             }
+            Change::ClaimOutsideName(number) => self.claimant = Some(number),
             Change::Expose {
                 subnet,
                 without_masquerade,
@@ -211,11 +217,55 @@ impl Dice {
             }
             stage.examine(self.random.below(1 << 32))?;
         }
+        self.contest_names(stage)?;
         self.take_away(stage)?;
         if stage.config().membership == Membership::Keys {
             stage.change(ADMIN, &Change::Revoke)?;
             stage.examine(self.random.below(1 << 32))?;
         }
+        Ok(())
+    }
+
+    /// Has the member claim the name of another project's server, and an outside name, on a network that it shares with a client
+    /// of that project. Draws nothing.
+    fn contest_names(&mut self, stage: &mut impl Stage) -> Result<()> {
+        // Such a policy may deny DNS.
+        let policies = stage.config().policies.clone();
+        for (number, _) in policies.iter().filter(|(_, policy)| policy.tier == Tier::Admin) {
+            stage.change(ADMIN, &Change::DeletePolicy(*number))?;
+        }
+
+        let config = stage.config();
+        let shared = config.scope.unwrap_or(2);
+        let victim = NAMESPACES[2];
+
+        let mut server = self.container_with_exit(config, ADMIN);
+        server.namespace = victim;
+
+        let mut client = self.container_with_exit(config, ADMIN);
+        client.namespace = victim;
+        client.name = NAMES[1];
+        client.subnets.push(shared);
+
+        let mut thief = self.container_with_exit(config, MEMBER);
+        thief.subnets = vec![shared];
+        thief.eth0 = None;
+        let claim = Change::ClaimOutsideName(thief.number);
+
+        // With an engine, this one is on `docker_gwbridge`.
+        let forger = self.container_with_exit(config, MEMBER);
+
+        let all = [server, client, thief, forger];
+        for container in &all {
+            stage.change(container.host, &Change::Attach(container.clone()))?;
+        }
+        stage.change(MEMBER, &claim)?;
+        stage.examine_names()?;
+
+        for container in &all {
+            stage.change(container.host, &Change::Detach(container.number))?;
+        }
+
         Ok(())
     }
 
@@ -243,16 +293,24 @@ impl Dice {
 
     /// Returns a new sandbox for the member, which only its label keeps from the outside.
     fn sandbox_with_exit(&mut self, config: &Config) -> Container {
+        Container {
+            sandbox: Some(self.sandbox(0)),
+            ..self.container_with_exit(config, MEMBER)
+        }
+    }
+
+    /// Returns a new container on the default network, with an interface on one of Docker's bridges.
+    fn container_with_exit(&mut self, config: &Config, host: usize) -> Container {
         self.containers_drawn += 1;
         let last = 100 + self.containers_drawn as u8;
-        let (method, eth0) = if config.hosts[MEMBER].has_engine {
+        let (method, eth0) = if config.hosts[host].has_engine {
             (AttachMethod::Plugin, on_gwbridge(last))
         } else {
             (AttachMethod::Command, on_docker0(last))
         };
         Container {
             number: self.containers_drawn,
-            host: MEMBER,
+            host,
             method,
             app: APPS[0],
             subnets: vec![0],
@@ -262,7 +320,7 @@ impl Dice {
             may_float: false,
             addresses: Vec::new(),
             eth0: Some(eth0),
-            sandbox: Some(self.sandbox(0)),
+            sandbox: None,
         }
     }
 

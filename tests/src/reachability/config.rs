@@ -39,6 +39,8 @@ pub(super) const NAMESPACES: [&str; 3] = ["default", PROJECT, "wiki"];
 pub(super) const PROJECT: &str = "shop";
 /// Names of containers in WeaveDNS.
 pub(super) const NAMES: [&str; 2] = ["x", "y"];
+/// Name of [`PUBLIC`] at the upstream resolvers.
+pub(super) const OUTSIDE_NAME: &str = "www.example";
 /// Last byte of an address in each subnet that nobody is given.
 pub(super) const FLOATING: u8 = 251;
 /// Address of each host on Docker's bridge.
@@ -276,6 +278,8 @@ pub(super) struct Config {
     pub is_revoked: bool,
     pub hosts: [Host; 2],
     pub containers: BTreeMap<usize, Container>,
+    /// Number of the container that has [`OUTSIDE_NAME`] as a further name.
+    pub claimant: Option<usize>,
     /// Policies by their number, which is also their priority.
     pub policies: BTreeMap<usize, Policy>,
 }

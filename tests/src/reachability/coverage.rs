@@ -93,6 +93,10 @@ impl Stage for Rehearsal {
         Ok(())
     }
 
+    fn examine_names(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     fn examine(&mut self, seed: u64) -> Result<()> {
         let config = &self.config;
         if config.is_revoked {

@@ -4,7 +4,7 @@
 //! `config` and `rules` describe a configuration, and `model` says who may reach what in it. `changes` draws the next
 //! one, and `site` builds it. `probes` lists what is tried, and `wire` sends it. `names` has the model
 //! and the probes of WeaveDNS. `tools` and `flows` compare what commands say with the wire. `sandboxes` watches
-//! the containers with the label `weave.egress` all the time.
+//! the containers with the label `weave.egress` all the time, and `impostors` forges sources.
 //! `coverage` tells what a seed draws, without a lab. `cluster` applies the same policies to Services and sidecars in Kubernetes.
 //!
 //! # What is checked
@@ -29,6 +29,9 @@
 //! Meanwhile every sandbox sends without pause, to an unlisted address and for unlisted names, and none of that may ever reach
 //! the upstream resolver. After the last configuration the member gets two more sandboxes, and loses one of them, the other's
 //! network, its nftables tables and its daemon.
+//!
+//! Every party is hostile. Docker's containers come from an image whose labels ask for more rights, a stranger on another bridge
+//! asks WeaveDNS under its neighbours' addresses, and in each lab the member claims another project's name and an outside name.
 
 mod changes;
 pub mod cluster;
@@ -36,6 +39,7 @@ mod config;
 mod coverage;
 mod documents;
 mod flows;
+mod impostors;
 mod model;
 mod names;
 mod probes;
@@ -180,6 +184,13 @@ impl Stage for Trial<'_> {
         self.summary.configurations += 1;
         self.site.watch.check()
     }
+
+    fn examine_names(&mut self) -> Result<()> {
+        self.summary.names += names::compare(&self.site)?;
+        impostors::send(&self.site)?;
+
+        sandboxes::confirm(&self.site)
+    }
 }
 
 impl Trial<'_> {
@@ -240,8 +251,7 @@ impl Trial<'_> {
             // The models of names and of the commands are those of one cluster.
             return Ok(());
         }
-        self.summary.names += names::compare(&self.site)?;
-        sandboxes::confirm(&self.site)?;
+        self.examine_names()?;
         let mut sample = tools::sample(&config, &mut dice, &allowed, true);
         sample.extend(tools::sample(&config, &mut dice, &forbidden, false));
         self.ask(&sample)

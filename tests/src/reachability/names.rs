@@ -8,7 +8,8 @@ use anyhow::{Result, ensure};
 
 use super::SETTLE_TIMEOUT;
 use super::config::{
-    ADMIN, Config, DEFAULT, DOCKER0, HOSTS, INTERNAL, MEMBER, NAMED, NAMES, NAMESPACES, Node, network_of,
+    ADMIN, Config, DEFAULT, DOCKER0, HOSTS, INTERNAL, MEMBER, Membership, NAMED, NAMES, NAMESPACES, Node,
+    OUTSIDE_NAME, PUBLIC, network_of,
 };
 use super::rules::Tier;
 use super::site::Site;
@@ -31,6 +32,9 @@ impl Config {
     /// Returns the addresses of a name on one network and in these namespaces, if the asker may see that network.
     fn named(&self, asker: Node, name: &str, network: &str, namespaces: &[&str]) -> Answer {
         let is_on_network = |ip: &Ipv4Addr| network_of(*ip) == Some(network);
+        if matches!(asker, Node::Bridged(_)) && network != DEFAULT {
+            return Answer::new();
+        }
         if matches!(asker, Node::Container(_)) && !self.addresses(asker).iter().any(is_on_network) {
             return Answer::new();
         }
@@ -61,12 +65,43 @@ impl Config {
         if matches!(asker, Node::Host(_)) {
             return first_found([without_project, self.only_meaning(asker, name)]);
         }
+
+        // On the default network, names without a project are everybody's, and so come last.
+        let has_project = namespace != NAMESPACES[0];
         first_found([
+            self.named(asker, name, NAMED, &[namespace]),
+            self.named(asker, name, INTERNAL, &[namespace]),
+            self.named(
+                asker,
+                name,
+                DEFAULT,
+                Vec::from_iter(has_project.then_some(namespace)).as_slice(),
+            ),
             self.named(asker, name, NAMED, &NAMESPACES),
             self.named(asker, name, INTERNAL, &NAMESPACES),
-            self.named(asker, name, DEFAULT, &[namespace]),
             without_project,
         ])
+    }
+
+    /// Returns the addresses that an asker gets for `NAME.NETWORK.weave.local`.
+    fn resolve_on(&self, asker: Node, namespace: &str, name: &str, network: &str) -> Answer {
+        let of_all = self.named(asker, name, network, &NAMESPACES);
+
+        match asker {
+            Node::Container(_) => first_found([self.named(asker, name, network, &[namespace]), of_all]),
+            _ => of_all,
+        }
+    }
+
+    /// Returns whether an asker must get the upstream resolver's address for [`OUTSIDE_NAME`].
+    fn resolves_outside_name(&self, asker: Node) -> bool {
+        let has_exit = self
+            .addresses(asker)
+            .iter()
+            .any(|ip| network_of(*ip).is_some_and(|name| name != INTERNAL));
+        let is_protected = self.membership == Membership::Keys && self.host_of(asker) == ADMIN;
+
+        (has_exit || !matches!(asker, Node::Container(_))) && (self.claimant.is_none() || is_protected)
     }
 
     /// Returns the addresses of a name that only one project has, or, without a project, only one network.
@@ -94,13 +129,22 @@ impl Config {
         }
         // The labels of sandboxes list no names.
         let unrestricted = self.containers.values().filter(|one| one.sandbox.is_none());
-        let containers = unrestricted.filter_map(|one| {
-            let server = self
-                .host_on_weave(one)
-                .filter(|ip| self.presence(one.host, *ip).is_open())?;
-            Some((Node::Container(one.number), one.namespace, server))
-        });
-        containers.chain(hosts).collect()
+        let mut askers = Vec::from(hosts);
+        askers.extend(HOSTS.map(|host| (Node::Bridged(host), NAMESPACES[0], DOCKER0)));
+
+        // A container gets the same answers, whichever of its addresses it asks from.
+        for container in unrestricted {
+            let on_weave = self
+                .host_on_weave(container)
+                .filter(|ip| self.presence(container.host, *ip).is_open());
+            let on_docker = (container.eth0.is_some() || container.uses_gateway()).then_some(DOCKER0);
+
+            for server in on_weave.into_iter().chain(on_docker) {
+                askers.push((Node::Container(container.number), container.namespace, server));
+            }
+        }
+
+        askers
     }
 }
 
@@ -138,23 +182,30 @@ pub(super) fn compare(site: &Site) -> Result<usize> {
                 ));
             }
             for network in [NAMED, INTERNAL] {
-                let addresses = config.named(node, name, network, &NAMESPACES);
+                let addresses = config.resolve_on(node, namespace, name, network);
                 expected.push((format!("{name}.{network}.weave.local"), addresses));
             }
         }
+        if config.resolves_outside_name(node) {
+            expected.push((OUTSIDE_NAME.to_owned(), Answer::from([PUBLIC])));
+        }
         count += expected.len();
-        wait_for(&format!("the names of {node}"), SETTLE_TIMEOUT, || {
-            netns::inside(site.netns(node), || {
-                for (name, addresses) in &expected {
-                    let found = query(server, name)?;
-                    ensure!(
-                        found == *addresses,
-                        "{name} is {found:?}, but should be {addresses:?}"
-                    );
-                }
-                Ok(Some(()))
-            })
-        })?;
+        wait_for(
+            &format!("the names of {node} at {server}"),
+            SETTLE_TIMEOUT,
+            || {
+                netns::inside(site.netns(node), || {
+                    for (name, addresses) in &expected {
+                        let found = query(server, name)?;
+                        ensure!(
+                            found == *addresses,
+                            "{name} is {found:?}, but should be {addresses:?}"
+                        );
+                    }
+                    Ok(Some(()))
+                })
+            },
+        )?;
     }
     Ok(count)
 }

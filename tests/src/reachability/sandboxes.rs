@@ -4,10 +4,11 @@
 //! each sandbox keeps sending datagrams there, and queries for unlisted names to WeaveDNS and to Docker's DNS server.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use anyhow::Result;
 
-use super::config::{Container, HOSTS, Node, lan};
+use super::config::{Container, HOSTS, Node, OUTSIDE_NAME, PUBLIC, lan};
 use super::site::Site;
 use crate::lab::Lab;
 use crate::leaks::{self, HOST_DNS, Intruder, wait_sentinels};
@@ -17,14 +18,21 @@ use crate::name_server::NameServer;
 pub(super) struct Watch {
     /// Senders by the number of their container.
     intruders: BTreeMap<usize, Intruder>,
-    /// Upstream resolver of each host. It knows no name.
+    /// Upstream resolver of each host. It knows only [`OUTSIDE_NAME`].
     upstreams: Vec<NameServer>,
+}
+
+fn records_of(name: &str) -> Vec<Ipv4Addr> {
+    match name {
+        OUTSIDE_NAME => vec![PUBLIC],
+        _ => Vec::new(),
+    }
 }
 
 impl Watch {
     pub fn start(lab: &Lab) -> Result<Self> {
         let start =
-            |host: usize| NameServer::start(lab.hosts()[2 + host].netns(), lan(host).into(), |_| Vec::new());
+            |host: usize| NameServer::start(lab.hosts()[2 + host].netns(), lan(host).into(), records_of);
         Ok(Self {
             intruders: BTreeMap::new(),
             upstreams: HOSTS.into_iter().map(start).collect::<Result<_>>()?,

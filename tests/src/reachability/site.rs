@@ -10,14 +10,15 @@ use super::SETTLE_TIMEOUT;
 use super::changes::{Change, Naming};
 use super::config::{
     ADMIN, AttachMethod, BRIDGED, Config, Container, DOCKER0, FLOATING, Firewall, HOSTS, INTERNAL, MEMBER,
-    Membership, NETWORKS, Node, OUTSIDE, PROJECT, SUBNETS, Service, ServiceKind, in_subnet, is_named, lan,
-    on_docker0, on_gwbridge, subnet_of, uplink,
+    Membership, NETWORKS, Node, OUTSIDE, OUTSIDE_NAME, PROJECT, SUBNETS, Service, ServiceKind, in_subnet,
+    is_named, lan, on_docker0, on_gwbridge, subnet_of, uplink,
 };
 use super::documents::{document, egress_label, namespaces};
+use super::impostors::{STRANGER, STRANGERS_GATEWAY};
 use super::probes::twin;
 use super::rules::{Policy, Tier};
 use super::sandboxes::Watch;
-use crate::engine::Engine;
+use crate::engine::{Engine, directory};
 use crate::lab::{Host, Lab, host_firewall, netns};
 use crate::process::{self, LIMIT, Output, wait_for};
 use crate::{packets, weave_net};
@@ -41,6 +42,8 @@ pub(super) struct Site<'a> {
     engine: Option<Engine<'a>>,
     pub config: Config,
     namespaces: BTreeMap<Node, String>,
+    /// Namespace of each host's container on a bridge that is neither weave's nor Docker's default.
+    strangers: Vec<String>,
     /// First weave interfaces of containers and hosts, and the interfaces of the machines on the LAN.
     pub interfaces: BTreeMap<Node, Interface>,
     /// MAC address of each host's `eth0`.
@@ -63,6 +66,7 @@ impl<'a> Site<'a> {
             engine: engine.transpose()?,
             config,
             namespaces: BTreeMap::new(),
+            strangers: Vec::new(),
             interfaces: BTreeMap::new(),
             uplink_macs: Vec::new(),
             routers: BTreeMap::new(),
@@ -71,6 +75,7 @@ impl<'a> Site<'a> {
         };
         if let Some(engine) = &site.engine {
             site.watch.upstream(MEMBER).serve_engine(engine)?;
+            site.import_hostile_image()?;
         }
         for host in HOSTS {
             site.surround(host)?;
@@ -88,6 +93,18 @@ impl<'a> Site<'a> {
             }
         }
         Ok(site)
+    }
+
+    /// Makes the image of all Docker's containers. None of its labels may have an effect.
+    fn import_hostile_image(&mut self) -> Result<()> {
+        let files = directory(self.host(MEMBER))?.join("image.tar");
+        let labels = "weave.allow-source=any com.docker.compose.project=wiki com.docker.compose.service=x";
+        let command = format!(
+            "docker import --change 'LABEL {labels}' {} hostile",
+            files.display()
+        );
+
+        self.run(Node::Host(MEMBER), &command).map(drop)
     }
 
     /// Ends the exposure that the admin has inherited, and moves to host keys if the configuration has them.
@@ -153,6 +170,10 @@ impl<'a> Site<'a> {
         &self.namespaces[&node]
     }
 
+    pub fn stranger(&self, host: usize) -> &str {
+        &self.strangers[host]
+    }
+
     /// Runs a script without recording it.
     pub fn exec(&self, node: Node, script: &str) -> Result<Output> {
         let mut command = match (node, &self.engine) {
@@ -202,6 +223,7 @@ impl<'a> Site<'a> {
         }
         self.set_up_docker0(host)?;
         self.add_eth0(host, Node::Bridged(host), BRIDGED)?;
+        self.add_stranger(host)?;
         self.add_outside(host)?;
         let router = uplink(host);
         let router6 = twin(router);
@@ -249,6 +271,19 @@ impl<'a> Site<'a> {
              ip route add default via {DOCKER0}; ip route add default via {gateway6}; {SMALL_MTU}"
         );
         self.run(node, &script).map(drop)
+    }
+
+    fn add_stranger(&mut self, host: usize) -> Result<()> {
+        let netns = self.host(host).container("stranger")?.netns().to_owned();
+        let script = format!(
+            "ip link add closed up type bridge; ip address add {STRANGERS_GATEWAY}/24 dev closed; \
+             ip link add vethstranger up master closed type veth peer name eth0 netns {netns}; \
+             ip -n {netns} link set eth0 up; ip -n {netns} address add {STRANGER}/24 dev eth0; \
+             ip -n {netns} route add default via {STRANGERS_GATEWAY}"
+        );
+
+        self.strangers.push(netns);
+        self.run(Node::Host(host), &script).map(drop)
     }
 
     /// Gives the [`OUTSIDE`] addresses to a host's machine on the LAN, and routes them there.
@@ -349,10 +384,24 @@ impl<'a> Site<'a> {
                     self.config.containers.values().any(|other| other.may_float) || container.may_float;
                 let (attach, name) = (self.attach(container)?, container.name);
                 let (id, subnet) = (self.id(container), cidr(container.subnets[0]));
-                let sources = if container.may_float { &subnet } else { "none" };
-                format!(
-                    "{attach}; weave-ctl attach --allow-source {sources} {id}; weave-ctl dns-add {id} -h {name}"
-                )
+
+                // Without the option, only the label of Docker's image asks for further sources.
+                let sources = match (container.may_float, self.config.hosts[host].has_engine) {
+                    (true, _) => format!("--allow-source {subnet}"),
+                    (false, false) => "--allow-source none".to_owned(),
+                    (false, true) => String::new(),
+                };
+                let allow = if sources.is_empty() {
+                    sources
+                } else {
+                    format!("weave-ctl attach {sources} {id};")
+                };
+
+                format!("{attach}; {allow} weave-ctl dns-add {id} -h {name}")
+            }
+            Change::ClaimOutsideName(number) => {
+                let id = self.id(&self.config.containers[number]);
+                format!("weave-ctl dns-add {id} -h {OUTSIDE_NAME}.weave.local")
             }
             Change::Detach(number) => {
                 self.is_in_flux = true;
@@ -485,7 +534,7 @@ impl<'a> Site<'a> {
         };
         let run = |options: &str| {
             format!(
-                "run -d --name {node} {labels} --label weave.namespace={namespace}{limit} {options} box sleep 9999"
+                "run -d --name {node} {labels} --label weave.namespace={namespace}{limit} --cap-drop NET_RAW {options} hostile sleep 9999"
             )
         };
         // Docker does not wait for weave to learn the labels of a plugin's container.

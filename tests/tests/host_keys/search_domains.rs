@@ -72,7 +72,7 @@ fn a_member_hides_no_outside_name_through_a_search_list() {
         engine.sh(&format!(
             "run() {{ docker run -d --stop-signal KILL --name \"$@\" box sleep 100000; }}
              run plugin --net weave --dns {upstream} --dns-search corp.example --dns-search apps.example
-             run sandbox --net weave --dns {upstream} --dns-search weave.local --dns-opt ndots:2 -l weave.egress=example.dev
+             run sandbox --net weave --dns {upstream} --dns-search weave.local --dns-opt ndots:2 --cap-drop NET_RAW -l weave.egress=example.dev
              run bridged $(weave-ctl dns-args) --dns-search corp.example --dns-opt ndots:2"
         ))?;
         // The member has registered this name last.

@@ -82,7 +82,7 @@ fn names_follow_networks_and_health() {
             &one,
             "job",
             "back",
-            "--label weave.egress=api.example.com,client --stop-timeout 0",
+            "--cap-drop NET_RAW --label weave.egress=api.example.com,client --stop-timeout 0",
         )?;
         let lookup = |name| one.docker(&["exec", "job", "busybox", "nslookup", "-type=a", name]);
         wait_for("the sandbox's names", LIMIT, || lookup("client.")?.ok().map(Some))?;

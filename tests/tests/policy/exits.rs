@@ -267,7 +267,9 @@ fn a_container_with_rules_does_not_start_if_the_daemon_dies_meanwhile() {
         let runtime = engine::directory(host)?.join("runtime");
         let script = fs::read_to_string(&runtime)?;
         for label in ["app=db", "weave.egress=example.org"] {
-            let run = format!("docker run --rm -l {label} --net weave box sh -c 'echo started' || true");
+            let run = format!(
+                "docker run --rm --cap-drop NET_RAW -l {label} --net weave box sh -c 'echo started' || true"
+            );
             ensure!(site.engine.sh(&run)? == "started\n", "{label} does not start");
 
             // Before Docker 28, the runtime is called after the plugin's last answer.

@@ -204,7 +204,7 @@ fn an_image_does_not_get_out_of_a_sandbox_of_the_proxy() {
             engine.host().run_dir().join("weave.sock").display()
         );
         let proxied = |args: &[&str]| engine.docker(&[&[proxy.as_str()], args].concat());
-        let label = "--label=weave.egress=example.org:443";
+        let label = "--cap-drop=NET_RAW --label=weave.egress=example.org:443";
 
         // Each of these has let an image run unattached, or before the wait helper.
         let lookup = format!("busybox nslookup -type=a $$.$DOMAIN {}", site.dns.address());

@@ -61,8 +61,9 @@ fn check_frontends(site: &Site<'_>) -> Result<()> {
 /// Starts sandboxes at the same time. The first thing that each does is to look up a listed name and another one.
 fn check_first_queries(site: &Site<'_>) -> Result<()> {
     let script = "busybox nslookup -type=a leak.example.com. >&2; busybox nslookup -type=a web.";
-    let run =
-        format!("docker run --rm --net=shop --label=weave.egress=web:80 --dns-search=. box sh -c '{script}'");
+    let run = format!(
+        "docker run --rm --net=shop --cap-drop=NET_RAW --label=weave.egress=web:80 --dns-search=. box sh -c '{script}'"
+    );
 
     // Docker's server would ask this one from the host.
     site.dns.serve_engine(&site.engine)?;
@@ -73,7 +74,10 @@ fn check_first_queries(site: &Site<'_>) -> Result<()> {
 }
 
 fn check_sandbox(site: &Site<'_>) -> Result<()> {
-    let sandbox = site.run("box", "--net=shop --label=weave.egress=example.org:443")?;
+    let sandbox = site.run(
+        "box",
+        "--net=shop --cap-drop=NET_RAW --label=weave.egress=example.org:443",
+    )?;
     let denied = format!("{OTHER}:443");
     site.expect("box", &["example.org:443"], &[&denied, GATEWAY])?;
 
@@ -116,7 +120,14 @@ fn rules_hold_at_the_gateway_of_a_named_network() {
             return check_sandbox(&site);
         }
 
-        let run = ["run", "--net=shop", "--label=weave.egress=none", "box", "true"];
+        let run = [
+            "run",
+            "--net=shop",
+            "--cap-drop=NET_RAW",
+            "--label=weave.egress=none",
+            "box",
+            "true",
+        ];
         let refusal = site.engine.docker(&run)?.fails_with(125)?;
         ensure!(refusal.contains("upgrade Docker"), "{refusal}");
 

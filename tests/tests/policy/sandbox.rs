@@ -53,7 +53,7 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
     plan(2).test("pol-sandbox", |lab| {
         let site = Site::start(lab)?;
         let host = site.engine.host();
-        let label = "--net=weave --label=weave.egress=example.org:443,*.example.com:443,db:80";
+        let label = "--net=weave --cap-drop=NET_RAW --label=weave.egress=example.org:443,*.example.com:443,db:80";
         let first = site.engine.sh(&format!(
             "set -f; docker run --rm {label} box sh -c 'ping -c1 -W1 {OTHER} >/dev/null && echo escaped & echo | busybox nc example.org 443; wait'"
         ))?;
@@ -94,10 +94,10 @@ fn a_sandbox_reaches_what_its_label_lists_and_nothing_else() {
         apply(lab.admin()?, &[deny_egress("box", "db")])?;
         site.expect("box", &["example.org:443"], &["db:80"])?;
         lasting.request()?;
-        let _typo = site.run("typo", "--net=weave --label=weave.egress=example.org:443,https://example.com")?;
+        let _typo = site.run("typo", "--net=weave --cap-drop=NET_RAW --label=weave.egress=example.org:443,https://example.com")?;
         site.expect("typo", &[], &["example.org:443", &format!("{SITE}:443")])?;
-        let _loose = site.run("loose", "--label=weave.egress=")?;
-        site.wait_printed("doctor", &["weave.egress is malformed", "weave.egress of loose has no effect"])
+        let _loose = site.run("loose", "--cap-drop=NET_RAW --label=weave.egress=")?;
+        site.wait_printed("doctor", &["weave.egress is malformed", "loose is cut off"])
     });
 }
 
@@ -142,7 +142,7 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
             .into_iter()
             .collect::<Result<Vec<_>>>()?;
         let label =
-            format!("--label=weave.egress=wiki.example.com:443,mail.example.com:443,example.org:443,cache:80,{OTHER}:443");
+            format!("--cap-drop=NET_RAW --label=weave.egress=wiki.example.com:443,mail.example.com:443,example.org:443,cache:80,{OTHER}:443");
         let hosts = format!("--add-host=db:{OTHER}");
         site.engine.run_with(
             "box",
@@ -177,7 +177,7 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
         site.expect("box", &[], &["git:443"])?;
         site.wait_printed("flows --denied box", &["box git 53/udp"])?;
         site.engine.sh(r#"flows=$(weave-ctl flows --denied box); ! echo "$flows" | grep -E 'mail +53/udp'"#)?;
-        let options = ["--name=short", "--net=weave", "--dns-search=example.com", "--label=weave.egress=git:443"];
+        let options = ["--name=short", "--net=weave", "--dns-search=example.com", "--cap-drop=NET_RAW", "--label=weave.egress=git:443"];
         site.engine.run_with("box", &options)?;
         site.wait_printed("policy check short git:443", &["denied", "such as git.example.com"])?;
         site.expect("short", &[], &["git:443"])?;
@@ -215,7 +215,7 @@ fn an_admin_denial_keeps_queries_on_the_host() {
         };
         let plain = site.run("plain", "--net=weave")?;
         deny_after(json!({"domainNames": ["example.org"]}))?;
-        let _sandbox = site.run("box", "--net=weave --label=weave.egress=example.org,*.example.com")?;
+        let _sandbox = site.run("box", "--net=weave --cap-drop=NET_RAW --label=weave.egress=example.org,*.example.com")?;
         for client in ["plain", "box"] {
             site.expect(client, &["example.org:443", "localhost:80"], &["secret.example.com:443"])?;
         }
@@ -326,7 +326,7 @@ fn no_connection_is_denied_however_often_the_addresses_of_a_name_change() {
         let quiet = site.run("quiet", "--net=weave")?;
         let busy = site.run(
             "busy",
-            "--net=weave --label=weave.egress=*.example.com:443,example.org:443",
+            "--net=weave --cap-drop=NET_RAW --label=weave.egress=*.example.com:443,example.org:443",
         )?;
         site.expect("quiet", &["many.example.com:443"], &[])?;
         site.expect("busy", &["example.org:443"], &[])?;
@@ -394,7 +394,7 @@ fn apt_and_git_work_in_a_sandbox() {
         let suggested = "weave.egress=_http._tcp.deb.example.com:53/udp,example.org:80,mirror.example.com:80";
         site.wait_printed("policy suggest", &[&format!("{suggested},other.example:80 ")])?;
         for label in [suggested, "weave.egress=deb.example.com:80,example.org:80"] {
-            let output = fetch(&format!("--label={label}"))?;
+            let output = fetch(&format!("--cap-drop=NET_RAW --label={label}"))?;
             ensure!(output.stdout == "contents\ncloned\nrefused\n", "{output}");
         }
         Ok(())
@@ -407,23 +407,14 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
     plan(1).test("pol-resolver", |lab| {
         let site = Site::start(lab)?;
         let engine = &site.engine;
-        let label = format!("--label=weave.egress=example.org:443,db:80,{OTHER}:443");
+        let label = format!("--cap-drop=NET_RAW --label=weave.egress=example.org:443,db:80,{OTHER}:443");
         engine.sh(&format!("for job in 1 2 3; do docker run --rm --name job$job --net=weave {label} box sh -c 'echo | busybox nc example.org 443'; done"))?;
         let _db = site.run("db", "--net=weave --network-alias=database")?;
-        let _sandbox = site.run("box", &format!("--net=weave {label} --cap-drop=NET_RAW --add-host=fixed.example:{OTHER}"))?;
+        let _sandbox = site.run("box", &format!("--net=weave {label} --add-host=fixed.example:{OTHER}"))?;
         site.expect("box", &["database:80", "db:80", "fixed.example:443"], &["fixed.example:80"])?;
 
         site.wait_printed("policy list", &["Label weave.egress enforce 1"])?;
         site.wait_printed("flows", &["job1 example.org", "job2 example.org", "job3 example.org"])?;
-
-        let findings = engine.weave(&["doctor"])?.findings()?;
-        ensure!(!findings.contains("NET_RAW"), "{findings}");
-        let _raw = site.run("raw", &format!("--net=weave {label}"))?;
-        wait_for("a note about raw sockets", LIMIT, || {
-            let findings = engine.weave(&["doctor"])?.ok()?;
-            ensure!(findings.contains("NET_RAW"), "{findings}");
-            Ok(Some(()))
-        })?;
 
         let _late = site.run("late", &format!("{label} --dns={}", site.outside.address()))?;
         engine.attach("late")?;
@@ -437,7 +428,7 @@ fn the_tools_follow_the_resolver_of_each_kind_of_sandbox() {
 
         engine.sh("docker network create --subnet=198.18.1.0/24 --gateway=198.18.1.254 public")?;
         let _neighbour = site.run("neighbour", "--net=public --ip=198.18.1.1")?;
-        let _wildcard = site.run("wildcard", "--net=weave --label=weave.egress=*.example.com:80")?;
+        let _wildcard = site.run("wildcard", "--net=weave --cap-drop=NET_RAW --label=weave.egress=*.example.com:80")?;
         engine.sh("docker network connect --ip=198.18.1.200 public wildcard")?;
         site.expect("wildcard", &["outside.example.com:80"], &["many.example.com:80"])?;
 
@@ -463,6 +454,7 @@ fn a_sandbox_does_not_reach_a_server_that_takes_port_53_of_its_host() {
             "box",
             &[
                 "--name=box",
+                "--cap-drop=NET_RAW",
                 "--label=weave.egress=db",
                 &format!("--dns={GATEWAY}"),
             ],

@@ -1,7 +1,8 @@
 //! Model of the steps that only a start on a named network has. There Docker makes the veth, and weave adopts it.
 
 use weave_containers::{
-    AddressRequest, CallId, EndpointId, Event, JoiningContainer, StartOutcome, StartStep, StartingContainer,
+    AddressRequest, CallId, EndpointId, Event, JoiningContainer, Refusal, StartOutcome, StartStep,
+    StartingContainer,
 };
 use weave_types::address::Cidr;
 
@@ -69,7 +70,7 @@ impl Host {
             limits_lookups: container.is_sandbox,
             is_restricted: container.is_sandbox || (container.is_selected && self.has_policy),
             has_other_networks: container.has_other_network,
-            objection: None,
+            objection: container.obstacle().map(Refusal::Obstacle),
         }
     }
 
@@ -123,6 +124,7 @@ impl Host {
             id: container.id.clone(),
             directory: directory_of(&container.id),
             is_sandbox: container.is_sandbox,
+            obstacle: container.obstacle(),
             has_rate: container.has_rate,
             is_running: false,
             has_namespace: run.has_namespace,

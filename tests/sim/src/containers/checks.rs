@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use weave_names::containers::Asker;
 use weave_names::entry::NameScope;
-use weave_names::resolve::{Outcome, Wanted};
+use weave_names::resolve::{Outcome, OutsideRival, Wanted};
 
 use super::Host;
 use super::engine::{Attachment, Container, Generation, Port, Run};
@@ -14,7 +14,7 @@ const QUERY: Wanted<'static> = Wanted {
     domain: b"\x05weave\x05local\0",
     is_inside: false,
     beside_docker: true,
-    is_in_rule: false,
+    rival: OutsideRival::None,
 };
 
 impl Host {
@@ -37,6 +37,11 @@ impl Host {
         ensure!(
             port.is_labelled || !port.is_on_weave() || !container.is_sandbox,
             "a sandbox runs without its rules"
+        );
+
+        ensure!(
+            container.obstacle().is_none(),
+            "a sandbox with raw sockets was not refused"
         );
 
         // On a bridge, Docker's DNS server would send its queries from the host.
@@ -140,6 +145,11 @@ impl Host {
                 continue;
             };
 
+            ensure!(
+                container.obstacle().is_none(),
+                "the sandbox {id} runs with raw sockets"
+            );
+
             match run.attachment {
                 Attachment::Plugin | Attachment::Bridge => {
                     let outcome = self.resolve(container, run).map(|(outcome, _)| outcome);
@@ -155,7 +165,7 @@ impl Host {
                 }
                 Attachment::Proxy => ensure!(run.is_attached, "{id} still waits for its interface"),
                 Attachment::None => ensure!(
-                    run.has_guard || !container.was_confined,
+                    run.has_guard || !container.is_sandbox,
                     "the sandbox {id} has got out by a start without weave"
                 ),
             }

@@ -423,6 +423,7 @@ impl Host {
             .iter()
             .any(|other| other.is_sandbox && !other.is_reported_running());
         let container = &mut self.containers[index];
+        let obstacle = container.obstacle();
         let run = container.run.as_mut().unwrap();
         let port = run.port.as_mut().unwrap();
         let daemon = self.daemon.as_mut().unwrap();
@@ -433,6 +434,7 @@ impl Host {
                     id: container.id.clone(),
                     directory: directory_of(&container.id),
                     is_sandbox: container.is_sandbox,
+                    obstacle,
                     has_rate: container.has_rate,
                     is_running: false,
                     has_namespace: run.has_namespace,
@@ -549,6 +551,7 @@ impl Host {
             has_docker_network: true,
             has_attachment: run.is_attached,
             has_abandoned_guard: run.has_guard && run.port.is_none(),
+            is_unguarded_sandbox: container.is_sandbox && !run.has_guard,
             ..ContainerNetwork::default()
         };
         let found = RunningContainer {
@@ -556,6 +559,7 @@ impl Host {
             pid: run.pid,
             directory: directory_of(id),
             is_sandbox: container.is_sandbox,
+            obstacle: container.obstacle(),
             waits_for_weave: run.attachment == Attachment::Proxy,
             network: (run.phase == Phase::Running).then_some(network),
             ..RunningContainer::default()
@@ -628,7 +632,6 @@ impl Host {
                 port.is_described = true;
                 port.has_name = true;
 
-                container.was_confined |= container.is_sandbox;
                 daemon.zone.containers.mark_described(endpoint.as_str());
                 self.publish_names();
             }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use weave_containers::{CallId, ContainerChange, ContainerId, ContainerList, EndpointId, Event, JoinRequest};
+use weave_containers::{
+    CallId, ContainerChange, ContainerId, ContainerList, EndpointId, Event, JoinRequest, SandboxObstacle,
+};
 
 use super::{Happening, Host};
 
@@ -128,8 +130,7 @@ pub(super) struct Container {
     pub(super) has_other_network: bool,
     pub(super) attachment: Attachment,
     pub(super) run: Option<Run>,
-    /// Whether the daemon has described it as a running sandbox on weave's network.
-    pub(super) was_confined: bool,
+    has_raw_sockets: bool,
     /// Whether it is removed as soon as it has stopped.
     is_doomed: bool,
     /// Call of the client that starts it through the API proxy.
@@ -220,10 +221,14 @@ impl Container {
             has_other_network: rng.random_bool(0.5),
             attachment,
             run: None,
-            was_confined: false,
+            has_raw_sockets: rng.random_bool(0.2),
             is_doomed: false,
             proxy_call: None,
         }
+    }
+
+    pub(super) fn obstacle(&self) -> Option<SandboxObstacle> {
+        (self.is_sandbox && self.has_raw_sockets).then(|| SandboxObstacle::Capabilities(vec!["NET_RAW"]))
     }
 
     pub(super) fn port(&self) -> Option<&Port> {

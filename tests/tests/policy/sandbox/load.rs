@@ -129,7 +129,10 @@ fn containers_and_networks_start_while_the_daemon_has_a_twentieth_of_a_core() {
         let _throttle = site.engine.host().throttle_daemon(5)?;
         let other = format!("{OTHER}:443");
 
-        let sandbox = site.run("box", "--net=weave --label=weave.egress=example.org:443")?;
+        let sandbox = site.run(
+            "box",
+            "--net=weave --cap-drop=NET_RAW --label=weave.egress=example.org:443",
+        )?;
         check_closed(&sandbox.netns, &[&other])?;
         let ordinary = site.run("ordinary", "--net=weave")?;
         reach(&ordinary.netns, &other)?;

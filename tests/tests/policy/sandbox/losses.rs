@@ -15,7 +15,7 @@ use weave_tests::process::{LIMIT, signal, wait_for};
 use super::ask_everywhere;
 use crate::policy::outside::{OTHER, PRIVATE, Site, check_closed, plan, reach};
 
-const LABEL: &str = "--label=weave.egress=example.org:443,*.example.com:443";
+const LABEL: &str = "--cap-drop=NET_RAW --label=weave.egress=example.org:443,*.example.com:443";
 
 /// Connects to the host's WeaveDNS, and checks that it answers.
 fn connect(container: &str) -> Result<TcpStream> {
@@ -174,8 +174,7 @@ fn a_sandbox_stays_closed_without_its_weave_network_the_daemon_and_the_pins() {
 
         drop(intruders);
         engine.weave(&["detach", "early"])?.ok()?;
-        reach(&sandboxes[0], &other)?;
-        site.wait_connects("early", "other.example:443")?;
+        check_closed(&sandboxes[0], &[&other])?;
         check_closed(&sandboxes[1], &[&other])?;
         engine.weave(&["reset", "--force"])?.ok()?;
         reach(&sandboxes[1], &other).map(drop)
@@ -222,10 +221,78 @@ fn a_sandbox_that_is_started_again_without_weave_is_cut_off() {
         ensure!(!site.connects("box", &other)?);
 
         engine.weave(&["detach", "box"])?.ok()?;
-        site.wait_printed("doctor", &["weave.egress of box has no effect"])?;
-        engine.sh("docker kill box; docker start box")?;
-        site.wait_printed("doctor", &["weave.egress of box has no effect"])?;
-        site.wait_connects("box", &other)
+        ensure!(
+            !site.connects("box", &other)?,
+            "a detachment has ended the sandbox"
+        );
+
+        engine.sh("docker network connect weave box")?;
+        site.wait_connects("box", "example.org:443")
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_sandbox_that_weave_cannot_confine_is_refused_cut_off_or_stopped() {
+    plan(1).test("pol-unconfined", |lab| {
+        let site = Site::start(lab)?;
+        let engine = &site.engine;
+        let other = format!("{OTHER}:443");
+        let witness = site.run("witness", "")?;
+        engine.weave(&["network", "create", "shop"])?.ok()?;
+
+        for (options, advice) in [
+            ("--net=weave", "--cap-drop=NET_RAW"),
+            ("--net=shop", "--cap-drop=NET_RAW"),
+            (
+                "--net=weave --cap-drop=NET_RAW --cap-add=NET_ADMIN",
+                "--cap-drop=NET_ADMIN",
+            ),
+        ] {
+            let printed = engine.sh(&format!(
+                "docker run --rm {options} -l weave.egress= box echo started 2>&1 || true"
+            ))?;
+            ensure!(
+                printed.contains(advice) && !printed.contains("started\n"),
+                "{options}: {printed}"
+            );
+        }
+
+        let forgotten = site.run("forgotten", LABEL)?;
+        wait_for("the reason in the container's log", LIMIT, || {
+            Ok(engine
+                .sh("docker logs forgotten 2>&1")?
+                .contains("is on no weave network")
+                .then_some(()))
+        })?;
+        reach(&witness.netns, &other)?;
+        check_closed(&forgotten.netns, &[&other])?;
+
+        for (name, options, advice) in [
+            ("raw", "-l weave.egress=".to_owned(), "--cap-drop=NET_RAW"),
+            (
+                "sidecar",
+                format!("{LABEL} --net=container:witness"),
+                "--net=weave",
+            ),
+        ] {
+            let printed = engine.sh(&format!(
+                "set -f; docker run --name={name} {options} box sleep 300 2>&1 || echo killed"
+            ))?;
+            ensure!(
+                printed.contains(advice) && printed.contains("killed"),
+                "{name}: {printed}"
+            );
+            site.wait_printed("doctor", &[&format!("weave has stopped {name}")])?;
+        }
+
+        // Each start would be another chance to send something.
+        engine
+            .sh("docker run -d --name=quick --restart=always --cap-drop=NET_RAW -l weave.egress= box true")?;
+        wait_for("the end of the restarts", LIMIT, || {
+            let policy = engine.sh("docker inspect --format '{{.HostConfig.RestartPolicy.Name}}' quick")?;
+            Ok((policy.trim() == "no").then_some(()))
+        })
     });
 }
 
@@ -241,7 +308,10 @@ fn an_entry_for_a_container_does_not_open_its_address_outside() {
             .weave(&["network", "create", "own", "--subnet=192.168.76.0/23"])?
             .ok()?;
         let _db = site.run("db", &format!("--net=own --ip={PRIVATE}"))?;
-        let sandbox = site.run("box", "--net=own --label=weave.egress=db:80,example.org:80")?;
+        let sandbox = site.run(
+            "box",
+            "--net=own --cap-drop=NET_RAW --label=weave.egress=db:80,example.org:80",
+        )?;
         site.wait_connects("box", "db:80")?;
         engine.sh("docker network connect weave box; docker network disconnect own box")?;
         site.wait_connects("box", "example.org:80")?;

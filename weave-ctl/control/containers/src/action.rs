@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use crate::{
-    AddressRequest, CallId, ContainerId, EndpointId, Failure, JoinRequest, SavedContainer, StartStep,
-    UpdateStep,
+    AddressRequest, CallId, ContainerId, EndpointId, Failure, JoinRequest, SandboxObstacle, SavedContainer,
+    StartStep, UpdateStep,
 };
 
 /// Something that the tracker's owner has to do.
@@ -84,6 +84,8 @@ pub struct Admission {
 pub enum Refusal {
     #[error("weave cannot apply the label weave.egress before the container starts: {0}")]
     Unconfined(String),
+    #[error(transparent)]
+    Obstacle(SandboxObstacle),
     #[error("weave cannot apply network policy before the container starts: {0}")]
     Unprotected(String),
     #[error("weave cannot apply the label weave.rate before the container starts: {0}")]
@@ -109,15 +111,15 @@ pub enum Refusal {
     Abandoned,
 }
 
-/// Fault in the rules of a running container. Each variant has the container's name.
+/// Fault in the rules of a container. Each variant has the container's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RuleProblem {
     /// It has had rules, and has no interface of weave any more, so all its interfaces are closed.
     CutOff(String),
-    /// It has the label `weave.egress`, but was started without weave.
-    LabelIgnored(String),
-    /// It is a sandbox with the capability `NET_RAW`.
-    RawSockets(String),
+    /// It is a sandbox on no network of weave, so all its interfaces are closed.
+    SandboxCutOff(String),
+    /// It is a sandbox that weave cannot confine, and has stopped. The problem stays until the container is removed.
+    SandboxStopped(String, SandboxObstacle),
     /// Docker lists it on a network of weave, but the interface is gone.
     InterfaceLost(String),
 }

@@ -451,6 +451,11 @@ impl ContainerState {
                 self.on_found_stopped();
                 update.plan.extend(END_OF_RUN);
             }
+            UpdateOutcome::Escaping => {
+                self.on_found_stopped();
+                update.plan.push_back(UpdateStep::DisableRestarts);
+                update.plan.extend(END_OF_RUN);
+            }
             UpdateOutcome::Missing => {
                 self.on_found_stopped();
                 update.plan.extend(REMOVAL);
@@ -495,14 +500,14 @@ impl ContainerState {
         let plan = assessment.plan(context.engine);
         self.show_rule_problem(assessment.problem(), context);
 
-        // Docker has no event for `weave detach`, which ends this state.
-        if assessment.is_cut_off() {
+        // Docker has no event for `weave attach` or `weave detach`, which end the first state. A kill may fail.
+        if assessment.is_cut_off() || container.obstacle.is_some() {
             self.recheck_by(context.now + RECHECK_INTERVAL);
         }
 
         // Until the interfaces are really closed, the next inspection must find that it has to close them.
         if !assessment.needs_closing {
-            saved.restricted_pid = assessment.is_restricted().then_some(container.pid);
+            saved.restricted_pid = assessment.is_cut_off().then_some(container.pid);
         }
         self.save(Some(saved), context);
 
@@ -550,16 +555,20 @@ impl ContainerState {
             UpdateStep::DescribeDnsClient => self.blocks_queries = false,
             UpdateStep::DisableRestarts => tracing::warn!(
                 container = %self.id,
-                "a sandbox has left its last weave network, so Docker no longer restarts it"
+                "a sandbox would start without its rules, so Docker no longer restarts it"
             ),
             UpdateStep::VerifyFiles { .. } => context.engine.is_verified = true,
             UpdateStep::EndRun => {
                 self.blocks_queries = false;
-                self.show_rule_problem(None, context);
+
+                if !matches!(self.rule_problem, Some(RuleProblem::SandboxStopped(..))) {
+                    self.show_rule_problem(None, context);
+                }
             }
             UpdateStep::Forget => {
                 self.recheck_at = None;
                 self.save(None, context);
+                self.show_rule_problem(None, context);
                 self.show_failure(None, context);
             }
             _ => {}

@@ -15,6 +15,7 @@
 //! # Invariants
 //!
 //! - A container with network rules, or with unknown labels on a host that has rules, has no open interface.
+//! - A sandbox that weave cannot confine is refused. If Docker starts it without weave, it is cut off or stopped.
 //! - WeaveDNS takes a container's queries from its first packet, and answers them only once it knows the container.
 //! - Every call gets exactly one answer, unless its caller withdraws it.
 //! - Nothing remains of a container after its removal.
@@ -27,6 +28,7 @@ mod container;
 mod engine;
 mod event;
 mod id;
+mod obstacle;
 mod saved;
 mod start;
 mod tracker;
@@ -36,6 +38,7 @@ pub use action::{Action, Admission, Answer, Refusal, RuleProblem};
 pub use adoption::{AddressRequest, StartingContainer};
 pub use event::{ContainerChange, ContainerList, Event, JoinRequest};
 pub use id::{CallId, ContainerId, EndpointId};
+pub use obstacle::SandboxObstacle;
 pub use saved::{ImageConfig, SavedContainer, StopSettings};
 pub use start::{JoiningContainer, Restriction, StartOutcome, StartStep};
 pub use tracker::{ContainerTracker, TrackerConfig};

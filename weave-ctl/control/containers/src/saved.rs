@@ -48,7 +48,7 @@ pub struct SavedContainer {
     pub image: Option<ImageConfig>,
     /// Main process of the latest run.
     pub(crate) pid: Option<u32>,
-    /// Main process of the latest run in which the container was a sandbox or cut off; `None` once that was lifted.
+    /// Main process of the latest run in which the container was cut off; `None` once that was lifted.
     pub(crate) restricted_pid: Option<u32>,
     #[serde(flatten)]
     pub(crate) stop: StopSettings,

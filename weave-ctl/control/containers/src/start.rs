@@ -13,7 +13,7 @@ use weave_types::Now;
 use crate::engine::EngineState;
 use crate::{
     Action, AddressRequest, Admission, Answer, CallId, ContainerId, EndpointId, JoinRequest, Refusal,
-    SavedContainer, StartingContainer, adoption,
+    SandboxObstacle, SavedContainer, StartingContainer, adoption,
 };
 
 /// Time after which Docker is taken to have abandoned a start.
@@ -107,6 +107,8 @@ pub struct JoiningContainer {
     pub directory: Option<PathBuf>,
     /// Whether it has the label `weave.egress`.
     pub is_sandbox: bool,
+    /// Why it must not run, if it is a sandbox.
+    pub obstacle: Option<SandboxObstacle>,
     /// Whether it has the label `weave.rate`.
     pub has_rate: bool,
     /// Whether its main process runs, as with `docker network connect`.
@@ -351,7 +353,7 @@ impl Start {
         engine: &EngineState,
     ) -> Result<(), Refusal> {
         match (stage, outcome) {
-            (_, StartOutcome::Identified(container)) => self.on_identified(container, saved),
+            (_, StartOutcome::Identified(container)) => self.on_identified(container, saved)?,
             (_, StartOutcome::StoppedSandboxes(true)) => {
                 return Err(Refusal::Unconfined(self.identify_error.clone()));
             }
@@ -393,12 +395,21 @@ impl Start {
         Ok(())
     }
 
-    fn on_identified(&mut self, container: JoiningContainer, saved: Option<&SavedContainer>) {
+    fn on_identified(
+        &mut self,
+        container: JoiningContainer,
+        saved: Option<&SavedContainer>,
+    ) -> Result<(), Refusal> {
+        if let Some(obstacle) = container.obstacle.clone() {
+            self.container = Some(container);
+            return Err(Refusal::Obstacle(obstacle));
+        }
+
         if self.order == StartOrder::Bridge {
             self.plan
                 .extend(adoption::plan_for_owner(container.has_namespace, saved.cloned()));
             self.container = Some(container);
-            return;
+            return Ok(());
         }
 
         if container.has_namespace {
@@ -410,6 +421,8 @@ impl Start {
         // each port without labels.
         let saved = saved.cloned();
         self.plan.push_back(Stage::Optional(StartStep::Label { saved }));
+
+        Ok(())
     }
 
     fn on_failure(&mut self, step: &StartStep, error: String) -> Result<(), Refusal> {

@@ -4,14 +4,19 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use crate::engine::EngineState;
-use crate::{EndpointId, ImageConfig, RuleProblem, SavedContainer, StopSettings};
+use crate::{EndpointId, ImageConfig, RuleProblem, SandboxObstacle, SavedContainer, StopSettings};
+
+/// What a sandbox is told when its interfaces are closed.
+const CUT_OFF: &str = "this container has the label weave.egress, but is on no weave network, so all its traffic is blocked: \
+                       create it with --net=weave, or in Compose on a network from 'weave compose setup'";
 
 /// Step of an update. Unless noted otherwise, its outcome is [`UpdateOutcome::Done`] or [`UpdateOutcome::Failed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UpdateStep {
     /// Describes the container. With `saved`, the engine's files are tried before its API.
     ///
-    /// Has the outcome [`UpdateOutcome::Running`], [`UpdateOutcome::Stopped`] or [`UpdateOutcome::Missing`].
+    /// Has the outcome [`UpdateOutcome::Running`], [`UpdateOutcome::Stopped`], [`UpdateOutcome::Escaping`] or
+    /// [`UpdateOutcome::Missing`].
     Inspect { saved: Option<SavedContainer> },
     /// Tells the node, which releases the addresses and names of a container that has ended.
     Report(ContainerStatus),
@@ -22,6 +27,8 @@ pub enum UpdateStep {
 
     /// Closes all interfaces of a container that has no interface of weave.
     CloseInterfaces,
+    /// Writes this text to the log, and if possible to the container's standard error. Never fails.
+    Explain(String),
     /// Tells WeaveDNS the container's project and networks, by which its queries are answered.
     DescribeDnsClient,
     /// Sets the container's restart policy to `no`.
@@ -69,6 +76,8 @@ pub enum UpdateOutcome {
     Failed(Failure),
     Running(Box<RunningContainer>),
     Stopped,
+    /// The container is a sandbox on no network of weave, and Docker is about to restart it.
+    Escaping,
     Missing,
 }
 
@@ -104,6 +113,8 @@ pub struct RunningContainer {
     pub is_unready: bool,
     /// Whether it has the label `weave.egress`.
     pub is_sandbox: bool,
+    /// Why it must not run, if it is a sandbox.
+    pub obstacle: Option<SandboxObstacle>,
     /// Whether it was created through the API proxy, so that its command waits for an interface.
     pub waits_for_weave: bool,
     /// Whether Docker may restart it when it exits.
@@ -129,15 +140,15 @@ pub struct ContainerNetwork {
     pub has_attachment: bool,
     /// Whether it has a guard, but no interface of weave any more.
     pub has_abandoned_guard: bool,
-    /// Whether it has the capability `NET_RAW`.
-    pub may_use_raw_sockets: bool,
+    /// Whether it is a sandbox without a guard.
+    pub is_unguarded_sandbox: bool,
 }
 
 /// What follows from the inspection of a running container.
 pub(crate) struct Assessment<'a> {
     container: &'a RunningContainer,
     network: &'a ContainerNetwork,
-    /// Whether the interfaces of this run have yet to be closed, because the previous run was restricted.
+    /// Whether the interfaces of this run have yet to be closed.
     pub(crate) needs_closing: bool,
 }
 
@@ -148,11 +159,15 @@ impl<'a> Assessment<'a> {
         network: &'a ContainerNetwork,
         saved: &SavedContainer,
     ) -> Self {
-        // Docker doesn't call weave when it starts a container that is only on other networks. A sandbox must not get out
-        // by being disconnected and started again.
+        // Docker doesn't call weave when it starts a container that is only on other networks. A container with rules must not
+        // get out by being disconnected and started again.
         let runs_without_weave =
             network.endpoints.is_empty() && !network.has_attachment && !container.waits_for_weave;
-        let needs_closing = runs_without_weave && saved.passes_restriction_to(container.pid);
+        let has_left = runs_without_weave && saved.passes_restriction_to(container.pid);
+
+        let is_open_sandbox =
+            network.is_unguarded_sandbox && network.endpoints.is_empty() && !network.starts_without_network;
+        let needs_closing = container.obstacle.is_none() && (has_left || is_open_sandbox);
 
         Self {
             container,
@@ -165,14 +180,22 @@ impl<'a> Assessment<'a> {
         !self.network.endpoints.is_empty()
     }
 
-    /// Returns whether the container has had rules, and has lost its last interface of weave.
+    /// Returns whether the container has to have rules, but has no interface of weave.
     pub(crate) fn is_cut_off(&self) -> bool {
-        self.needs_closing || (!self.has_endpoints() && self.network.has_abandoned_guard)
-    }
+        let Self {
+            container, network, ..
+        } = self;
 
-    /// Returns whether the container's next run has to be restricted too.
-    pub(crate) fn is_restricted(&self) -> bool {
-        self.is_cut_off() || (self.container.is_sandbox && self.has_endpoints())
+        if self.has_endpoints() {
+            return false;
+        }
+
+        let gets_attached = network.has_attachment || container.waits_for_weave;
+        if container.is_sandbox {
+            return !gets_attached && !network.starts_without_network;
+        }
+
+        self.needs_closing || network.has_abandoned_guard
     }
 
     /// Returns what `weave doctor` has to say about the container's rules.
@@ -181,17 +204,15 @@ impl<'a> Assessment<'a> {
             container, network, ..
         } = self;
         let name = container.name.clone();
-        let starts_confined =
-            self.has_endpoints() || network.starts_without_network || container.waits_for_weave;
 
-        if self.is_cut_off() {
+        if let Some(obstacle) = container.obstacle.clone() {
+            Some(RuleProblem::SandboxStopped(name, obstacle))
+        } else if self.is_cut_off() && !container.is_sandbox {
             Some(RuleProblem::CutOff(name))
         } else if network.has_lost_endpoint {
             Some(RuleProblem::InterfaceLost(name))
-        } else if container.is_sandbox && !starts_confined {
-            Some(RuleProblem::LabelIgnored(name))
-        } else if container.is_sandbox && network.may_use_raw_sockets {
-            Some(RuleProblem::RawSockets(name))
+        } else if self.is_cut_off() {
+            Some(RuleProblem::SandboxCutOff(name))
         } else {
             None
         }
@@ -202,10 +223,19 @@ impl<'a> Assessment<'a> {
         let Self {
             container, network, ..
         } = self;
+
+        if let Some(obstacle) = &container.obstacle {
+            return self.plan_to_stop(obstacle, engine);
+        }
+
         let mut plan = Vec::new();
 
         if self.needs_closing {
             plan.push(UpdateStep::CloseInterfaces);
+        }
+
+        if self.needs_closing && matches!(self.problem(), Some(RuleProblem::SandboxCutOff(_))) {
+            plan.push(UpdateStep::Explain(CUT_OFF.to_owned()));
         }
 
         plan.push(UpdateStep::Report(ContainerStatus::Running));
@@ -227,14 +257,30 @@ impl<'a> Assessment<'a> {
         plan
     }
 
+    fn plan_to_stop(&self, obstacle: &SandboxObstacle, engine: &EngineState) -> Vec<UpdateStep> {
+        let mut plan = Vec::new();
+
+        // The kill must not wait for a silent API. The next run is then inspected again.
+        if self.container.has_restart_policy && engine.is_connected {
+            plan.push(UpdateStep::DisableRestarts);
+        }
+
+        plan.push(UpdateStep::Explain(obstacle.to_string()));
+        plan.push(UpdateStep::Kill {
+            prevents_restart: false,
+        });
+        plan
+    }
+
     /// Returns whether a sandbox could get a start on its other networks, without weave, just by exiting.
     fn could_escape_by_restart(&self) -> bool {
         let Self {
             container, network, ..
         } = self;
 
-        self.is_cut_off()
-            && container.is_sandbox
+        container.is_sandbox
+            && !self.has_endpoints()
+            && !network.has_lost_endpoint
             && container.has_restart_policy
             && network.has_docker_network
             && !container.waits_for_weave

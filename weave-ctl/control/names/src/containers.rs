@@ -245,17 +245,33 @@ impl Containers {
     }
 
     /// Returns whether Docker knows any container by a lower-cased name, in wire format without the final zero.
-    pub(crate) fn has_name(&self, head: &[u8]) -> bool {
+    #[must_use]
+    pub fn has_name(&self, head: &[u8]) -> bool {
         self.by_name.contains_key([head, &[0]].concat().as_slice())
     }
 
     /// Returns the addresses of a lower-cased name, in wire format without the final zero, on a network of another driver.
-    pub(crate) fn addresses_on(&self, network: &str, head: &[u8]) -> BTreeSet<IpAddr> {
+    /// With a `scope`, other containers are left out.
+    pub(crate) fn addresses_on(
+        &self,
+        network: &str,
+        head: &[u8],
+        scope: Option<&NameScope>,
+    ) -> BTreeSet<IpAddr> {
         let name = [head, &[0]].concat();
-        let named = self.by_name.get(name.as_slice()).into_iter().flatten();
-        let named = named.filter_map(|(key, at)| self.all.get(key)?.networks.get(*at));
-        let members = named.filter(|one| one.network == network);
-        members.flat_map(|one| &one.addresses).copied().collect()
+        let mut addresses = BTreeSet::new();
+
+        for (key, position) in self.by_name.get(name.as_slice()).into_iter().flatten() {
+            if let Some(container) = self.all.get(key)
+                && scope.is_none_or(|scope| *scope == container.scope)
+                && let Some(membership) = container.networks.get(*position)
+                && membership.network == network
+            {
+                addresses.extend(&membership.addresses);
+            }
+        }
+
+        addresses
     }
 
     /// Returns `NAME.NETWORK` in wire format for an address on a Docker network.

@@ -4,6 +4,7 @@
 pub mod authority;
 pub mod containers;
 pub mod entry;
+mod former;
 pub mod gaps;
 mod gossip;
 pub mod names;

@@ -27,8 +27,17 @@ pub struct Wanted<'a> {
     pub is_inside: bool,
     /// Whether the server takes the place of Docker's, and so answers all names that Docker would.
     pub beside_docker: bool,
-    /// Whether an egress rule of the asker has the name.
-    pub is_in_rule: bool,
+    pub rival: OutsideRival,
+}
+
+/// What is known about an outside name that the asker may mean instead of a name of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OutsideRival {
+    None,
+    /// Such a name exists, so only the entries that [may hide](Zone::may_hide) it count.
+    Exists,
+    /// An egress rule of the asker has the name as an outside name, so no entry counts.
+    InRule,
 }
 
 impl Wanted<'_> {
@@ -128,6 +137,15 @@ struct Search<'a> {
     is_foreign: bool,
     /// Container that asks; `None` for the host.
     view: Option<&'a View<'a>>,
+    projects: Projects,
+}
+
+/// Projects whose names a step of a lookup takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Projects {
+    /// Only the asker's. Containers without a project count as one project.
+    Own,
+    All,
 }
 
 impl<'a> Search<'a> {
@@ -146,11 +164,38 @@ impl<'a> Search<'a> {
 
     fn take(&mut self, head: &[u8], is_wanted: impl Fn(&Answer) -> bool) -> bool {
         for one in self.entries(head) {
-            if is_wanted(one) && (is_single_label(head) || self.admits_dotted(head, one)) {
+            if is_wanted(one) && self.admits(head, one) {
                 self.found.push(one.clone());
             }
         }
         !self.found.is_empty()
+    }
+
+    /// Returns whether the asker gets an entry for `head` that is on one of its networks.
+    fn admits(&self, head: &[u8], answer: &Answer) -> bool {
+        if let Some(view) = self.view
+            && ![view.scope, &NameScope::WeaveNet].contains(&&answer.scope)
+        {
+            // While the asker's own service restarts, its clients must not end up on a host that may not run it.
+            let is_usurper = self.zone.is_from_scoped_host(answer)
+                && self
+                    .zone
+                    .former_names
+                    .contains(view.scope, &[head, self.wanted.domain].concat());
+
+            if self.projects == Projects::Own || is_usurper {
+                return false;
+            }
+        }
+
+        !self.yields_to_outside(answer) && (is_single_label(head) || self.admits_dotted(head, answer))
+    }
+
+    fn yields_to_outside(&self, answer: &Answer) -> bool {
+        let scope = self.view.map(|view| view.scope);
+
+        self.wanted.rival == OutsideRival::Exists
+            && !self.zone.may_hide(answer, &text_of(self.wanted.head), scope)
     }
 
     /// Returns whether the asker gets an entry whose name has dots. Whoever may use a named network can choose any name there,
@@ -163,9 +208,6 @@ impl<'a> Search<'a> {
         let Some(view) = self.view else {
             return is_trusted();
         };
-        if self.wanted.is_outside() && self.wanted.is_in_rule {
-            return false;
-        }
         // The name may be `NAME.PROJECT` of another project.
         if self.wanted.is_inside && answer.scope != *view.scope && !is_trusted() {
             return false;
@@ -211,23 +253,36 @@ impl<'a> Search<'a> {
         false
     }
 
-    /// Takes the answers of the first network that has a name. Links come before all names, and hide those of their
-    /// network.
+    /// Takes the answers of the first network on which the asker's project has a name, or else of the first on which any has.
+    /// Links come before all names, and hide those of their network.
     fn on_first(&mut self, head: &[u8], places: &[Place<'_>], scope: &NameScope) -> bool {
+        const ORDER: [Projects; 2] = [Projects::Own, Projects::All];
+
         for place in places {
             // The last link counts, as in Docker. Compose lists those to local replicas before that to the service.
-            if let Some(link) = place.links.iter().rfind(|link| spells(head, &link.alias))
-                && self.through(link, place, scope)
-            {
-                return true;
+            let Some(link) = place.links.iter().rfind(|link| spells(head, &link.alias)) else {
+                continue;
+            };
+
+            for projects in ORDER {
+                self.projects = projects;
+                if self.through(link, place, scope) {
+                    return true;
+                }
             }
         }
-        for place in places {
-            let is_link = place.links.iter().any(|link| spells(head, &link.alias));
-            if !is_link && self.on(head, place, scope) {
-                return true;
+
+        for projects in ORDER {
+            self.projects = projects;
+
+            for place in places {
+                let is_link = place.links.iter().any(|link| spells(head, &link.alias));
+                if !is_link && self.on(head, place, scope) {
+                    return true;
+                }
             }
         }
+
         false
     }
 
@@ -251,14 +306,24 @@ impl<'a> Search<'a> {
     fn on(&mut self, head: &[u8], place: &Place<'_>, scope: &NameScope) -> bool {
         match place.kind {
             Kind::Named(network) => self.take(head, |one| one.is_on(network)),
+            Kind::Default if self.projects == Projects::Own && !self.has_on_default(head, scope) => false,
             Kind::Default => self.on_default(head, scope),
             Kind::Docker if self.wanted.is_inside || !self.wanted.beside_docker => false,
             Kind::Docker => {
-                let addresses = self.zone.containers.addresses_on(place.name, head);
+                let only = (self.projects == Projects::Own).then_some(scope);
+                let addresses = self.zone.containers.addresses_on(place.name, head, only);
                 self.found.extend(addresses.into_iter().map(Answer::of_docker));
                 !self.found.is_empty()
             }
         }
+    }
+
+    /// Returns whether a project has a name on the default network. Names without a project are everybody's there.
+    fn has_on_default(&mut self, head: &[u8], scope: &NameScope) -> bool {
+        let zone = self.zone;
+        let mut entries = self.entries(head).iter();
+
+        scope.project().is_some() && entries.any(|one| one.scope == *scope && zone.is_on_default(one))
     }
 
     /// Takes the answers of one scope on the default network, and those of Weave Net's hosts.
@@ -276,7 +341,9 @@ impl<'a> Search<'a> {
         let chosen = chosen.map_or(&NameScope::Plain, |one| &one.scope);
         for one in all {
             if one.scope == *chosen || one.scope == NameScope::WeaveNet {
-                self.found.push(one.clone());
+                if !self.yields_to_outside(one) {
+                    self.found.push(one.clone());
+                }
             } else if one.local && self.wanted.beside_docker {
                 self.is_foreign = true;
             }
@@ -301,10 +368,7 @@ impl<'a> Search<'a> {
         }
         let zone = self.zone;
         // A host with a scope must not answer for another project's short name, nor make it ambiguous.
-        let is_limited = |one: &Answer| {
-            let origin = zone.members.as_ref().and_then(|members| members.get(one.origin));
-            !one.local && origin.is_some_and(Host::has_scope)
-        };
+        let is_limited = |one: &Answer| zone.is_from_scoped_host(one);
         for (name, suffix) in splits(head) {
             if !self.may_qualify(suffix) {
                 continue;
@@ -348,6 +412,14 @@ impl<'a> Search<'a> {
         let zone = self.zone;
         if (zone.containers.is_unknown(asker) || zone.awaits_docker) && self.needs_asker() {
             return Outcome::Undecided;
+        }
+        if self.wanted.rival == OutsideRival::InRule {
+            // Docker's server would answer with a container of this host.
+            return if view.has_exit() {
+                Outcome::Foreign
+            } else {
+                Outcome::NoExit
+            };
         }
         let is_found = if asker == Asker::Host {
             self.for_host()
@@ -443,6 +515,7 @@ impl Zone {
             is_incomplete: false,
             is_foreign: false,
             view: None,
+            projects: Projects::All,
         }
     }
 
@@ -513,7 +586,7 @@ impl Zone {
                 domain,
                 is_inside: false,
                 beside_docker: true,
-                is_in_rule: false,
+                rival: OutsideRival::None,
             };
             let mut allowed = Vec::new();
             self.search(wanted, &mut allowed).for_container(&view);
@@ -575,7 +648,7 @@ impl Zone {
                 local.filter(is_known).cloned().collect()
             }
             Kind::Docker => {
-                let addresses = self.containers.addresses_on(place.name, head);
+                let addresses = self.containers.addresses_on(place.name, head, None);
                 addresses.into_iter().map(Answer::of_docker).collect()
             }
         }
@@ -589,6 +662,15 @@ impl Zone {
             Some(container.id.as_str()).filter(|id| !id.is_empty())
         };
         a == b || id(a).is_some() && id(a) == id(b)
+    }
+
+    fn is_from_scoped_host(&self, answer: &Answer) -> bool {
+        let origin = self
+            .members
+            .as_ref()
+            .and_then(|members| members.get(answer.origin));
+
+        !answer.local && origin.is_some_and(Host::has_scope)
     }
 
     /// Returns whether an answer is on the default network, both for its origin and for this host.

@@ -82,7 +82,11 @@ fn zone() -> Zone {
 
 /// A `!` before the name says that an egress rule of the asker has it.
 fn ask(zone: &Zone, asker: &str, name: &str) -> String {
-    let is_in_rule = name.starts_with('!');
+    let rival = if name.starts_with('!') {
+        OutsideRival::InRule
+    } else {
+        OutsideRival::None
+    };
     let asker = match asker {
         "host" => Asker::Host,
         "?" => Asker::Unknown,
@@ -95,7 +99,7 @@ fn ask(zone: &Zone, asker: &str, name: &str) -> String {
         domain: DOMAIN,
         is_inside: inside.is_some(),
         beside_docker: true,
-        is_in_rule,
+        rival,
     };
     let mut found = Vec::new();
     let outcome = zone.resolve(wanted, asker, &mut found);
@@ -118,7 +122,7 @@ fn names_are_answered_on_shared_networks_only() {
         ("both", "api", "2.2"),
         ("both", "api.back", "1.2"),
         ("both", "api.front.x", "2.2"),
-        ("both", "web", "2.3 2.4"),
+        ("both", "web", "2.3"),
         ("both", "db.shop", "Missing"),
         ("both", "db.wiki.weave.local", "Missing"),
         ("both", "db.wiki_default", "Missing"),
@@ -147,14 +151,27 @@ fn a_name_with_dots_means_nothing_beyond_its_network() {
     add(&mut zone, "db.back", "2.66", "wiki", FRONT);
     for (asker, name, expected) in [
         ("both", "db.back", "1.1"),
-        ("both", "!db.back", "1.1"),
-        ("both", "!www.example.com", "Missing"),
-        ("both", "!www.example.com.weave.local", "2.5"),
+        ("both", "!db.back", "Foreign"),
+        ("both", "!www.example.com", "Foreign"),
+        ("inner", "!db.back", "NoExit"),
+        ("both", "www.example.com.weave.local", "2.5"),
         ("default", "www.example.com", "Missing"),
         ("host", "www.example.com.weave.local", "Missing"),
     ] {
         assert_eq!(ask(&zone, asker, name), expected, "{asker} asks for {name}");
     }
+}
+
+#[test]
+fn the_askers_project_comes_before_the_order_of_its_networks() {
+    let mut zone = zone();
+    add(&mut zone, "db", "2.66", "wiki", FRONT);
+    add(&mut zone, "docs", "2.67", "wiki", FRONT);
+
+    assert_eq!(ask(&zone, "both", "db"), "1.1");
+    assert_eq!(ask(&zone, "both", "db.weave.local"), "1.1");
+    assert_eq!(ask(&zone, "both", "db.front.x"), "2.66");
+    assert_eq!(ask(&zone, "both", "docs"), "2.67");
 }
 
 #[test]
@@ -309,7 +326,7 @@ fn dockers_server_is_skipped_only_if_it_would_pass_the_name_on() {
             domain: DOMAIN,
             is_inside: false,
             beside_docker: true,
-            is_in_rule: false,
+            rival: OutsideRival::None,
         };
         zone.forwarders_of_docker(wanted, Asker::container("asker"))
             .is_some()

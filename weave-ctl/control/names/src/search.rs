@@ -5,7 +5,9 @@
 
 use weave_types::hostname::{Hostname, strip_domain};
 
+use crate::authority::is_public_suffix;
 use crate::containers::Asker;
+use crate::entry::NameScope;
 use crate::view::View;
 use crate::zone::{Answer, Zone};
 
@@ -21,12 +23,12 @@ pub struct SearchList {
     pub ndots: Option<usize>,
 }
 
-/// Name outside the local domain that a resolver tries after a name inside it.
+/// Name outside the local domain that a resolver may try instead of a name of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct OutsideName {
     /// Name in lower case, without a final dot.
     pub name: String,
-    /// Search domain that the name ends in; `None` for the name as the application has written it.
+    /// Domain that was appended to the name, and whose wildcard doesn't count; empty for the root.
     pub search_domain: Option<String>,
     /// Whether the name is taken to exist as long as no server has answered for it.
     pub is_presumed: bool,
@@ -76,10 +78,12 @@ impl SearchList {
         all
     }
 
-    /// Returns the names that an answer for `head` in the local `domain` may hide. Both are in lower case, without a final dot.
+    /// Returns the names in the search domains that an answer for `head` in the local `domain` may hide. Both are in lower case,
+    /// without a final dot.
     #[must_use]
     pub fn hidden_by(&self, head: &str, domain: &str) -> Vec<OutsideName> {
         let mut names = Vec::new();
+
         for other in &self.domains {
             if other != domain && strip_domain(other, domain).is_none() {
                 names.push(OutsideName {
@@ -89,15 +93,38 @@ impl SearchList {
                 });
             }
         }
-        let dots = head.matches('.').count();
-        if dots > 0 && self.ndots.is_none_or(|ndots| dots < ndots) {
-            names.push(OutsideName {
-                name: head.to_owned(),
-                search_domain: None,
-                is_presumed: self.ndots.is_some(),
-            });
-        }
+
         names
+    }
+
+    /// Returns `head` itself, if it has dots and the resolver may try it only after the local domain.
+    #[must_use]
+    pub fn tried_last(&self, head: &str) -> Option<OutsideName> {
+        let dots = head.matches('.').count();
+        let is_tried_last = dots > 0 && self.ndots.is_none_or(|ndots| dots < ndots);
+
+        is_tried_last.then(|| OutsideName {
+            name: head.to_owned(),
+            search_domain: None,
+            is_presumed: self.ndots.is_some(),
+        })
+    }
+}
+
+impl OutsideName {
+    /// Returns a name that the application has asked for without the local domain.
+    #[must_use]
+    pub fn as_written(name: &str) -> Self {
+        let top_level = name.rsplit_once('.').map(|(_, label)| label);
+
+        Self {
+            name: name.to_owned(),
+            // Some servers answer every single label.
+            search_domain: top_level.is_none().then(String::new),
+            // Projects that use names like `xmpp.meet.jitsi` must work without an upstream server. systemd-resolved fails all
+            // queries below `local`.
+            is_presumed: top_level.is_some_and(|label| label != "local" && is_public_suffix(label)),
+        }
     }
 }
 
@@ -113,16 +140,20 @@ impl Zone {
                 .is_some_and(|host| host.may_shadow(head))
     }
 
-    /// Returns whether an answer for `head` holds even if it hides an outside name.
+    /// Returns whether an answer for `head` holds even if it hides an outside name. `scope` is that of the container that asks.
     #[must_use]
-    pub fn may_hide(&self, answer: &Answer, head: &str, asker: Asker) -> bool {
-        if self.trusts(answer, head) {
-            return true;
-        }
-        // As on a bridge, a short name belongs to the networks and the project that the asker's owner has chosen.
-        let is_own_project =
-            || answer.scope.project().is_some() && answer.scope == *View::of(self, asker).scope;
-        !head.contains('.') && asker != Asker::Host && (answer.tags.network.is_some() || is_own_project())
+    pub fn may_hide(&self, answer: &Answer, head: &str, scope: Option<&NameScope>) -> bool {
+        // A project's services keep their short names, on whichever host they run.
+        let is_own_service =
+            !head.contains('.') && answer.scope.project().is_some() && Some(&answer.scope) == scope;
+
+        is_own_service || self.trusts(answer, head)
+    }
+
+    /// Returns the scope of the container that asks; `None` for the host.
+    #[must_use]
+    pub fn scope_of(&self, asker: Asker) -> Option<&NameScope> {
+        (asker != Asker::Host).then(|| View::of(self, asker).scope)
     }
 
     /// Returns whether an asker is on any network that is not internal.

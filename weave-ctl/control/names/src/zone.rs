@@ -13,8 +13,9 @@ use weave_types::network::Networks;
 
 use crate::containers::Containers;
 use crate::entry::{NameScope, Tags};
+use crate::former::FormerNames;
 use crate::gaps::Gaps;
-use crate::resolve::{Outcome, Wanted};
+use crate::resolve::{Outcome, OutsideRival, Wanted};
 
 /// Maximum length of a name in wire format, with its final zero (RFC 1035, 2.3.4).
 pub const MAX_NAME: usize = 255;
@@ -83,6 +84,7 @@ pub struct Zone {
     /// Addresses by lower-cased name in wire format.
     names: HashMap<Box<[u8]>, Box<[Answer]>>,
     reverse: HashMap<IpAddr, ReverseEntry>,
+    pub(crate) former_names: FormerNames,
     /// Containers of this host.
     pub containers: Containers,
     /// Whether Docker has yet to describe the containers that ran at the start. Their scopes and private names are unknown.
@@ -107,6 +109,13 @@ impl Zone {
         let identity = |a: &Answer| (a.scope.clone(), a.tags.network.clone(), a.key());
         answers.sort_by_key(|a| (identity(a), !a.reachable, !a.local));
         answers.dedup_by_key(|a| identity(a));
+
+        for old in self.names.get(&name).into_iter().flatten() {
+            if answers.iter().all(|new| new.scope != old.scope) {
+                self.former_names.insert(&old.scope, &name);
+            }
+        }
+
         if answers.is_empty() {
             self.names.remove(&name);
         } else {
@@ -175,7 +184,7 @@ impl SharedZone {
             is_inside: inside.is_some(),
             // The target of a service may be an alias with dots.
             beside_docker: true,
-            is_in_rule: false,
+            rival: OutsideRival::None,
         };
         Some(self.read().resolve_now(wanted, answers))
     }

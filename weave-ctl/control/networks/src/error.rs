@@ -72,9 +72,9 @@ pub enum NetworkError {
     )]
     OutOfScope { host: String, name: NetworkName },
     #[error(
-        "the networks of {host} would have more than half of {pool}; remove unused ones, or run 'weave grant {host} --no-quota' on an admin"
+        "the networks of {host} would have more than {share}; remove unused ones, choose a smaller subnet, or run 'weave grant {host} --no-quota' on an admin"
     )]
-    Quota { host: String, pool: Cidr },
+    Quota { host: String, share: String },
     #[error("another host has created the network {0}, so only an admin can remove it: see 'weave hosts'")]
     NotAdmin(NetworkName),
     #[error("there is no network {0}; 'weave network ls' lists them")]

@@ -148,6 +148,15 @@ impl Holds {
                 && let Some(winner) = table.named(entry.network.name.as_str())
             {
                 self.remove(&entry.network.name);
+
+                // The operator has agreed neither to a subnet that another member has chosen, nor to another kind of network.
+                // The next command that names the network asks.
+                let other = &winner.network;
+                let is_chosen = table.is_custom(other.subnet) && other.subnet != entry.network.subnet;
+                if is_chosen || other.internal != entry.network.internal {
+                    continue;
+                }
+
                 // If the two overlap, the other hosts keep the name.
                 let _ = self.hold(now, winner.into(), &Holder::User);
             }

@@ -23,6 +23,7 @@ mod error;
 mod holds;
 mod limits;
 mod pool;
+mod quota;
 mod registry;
 mod requests;
 mod reserve;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use weave_membership::members::Members;
-use weave_membership::roster::{Host, Role};
+use weave_membership::roster::Role;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
 use weave_types::network::{Network, NetworkName};
@@ -11,6 +11,7 @@ use weave_types::network::{Network, NetworkName};
 use crate::NetworkError;
 use crate::channel::UsageRecord;
 use crate::pool::Pool;
+use crate::quota::AddressQuota;
 
 /// Scopes and quotas of the members.
 #[derive(Clone)]
@@ -42,22 +43,6 @@ impl Limits {
         }
     }
 
-    /// Returns a function that accepts subnets while they add up to no more than a host's quota: half of the pool's slots. A
-    /// subnet outside the pool counts as one slot.
-    fn quota(&self, host: &Host) -> impl FnMut(Cidr) -> bool + use<> {
-        let slot = self.pool.slot_at(self.pool.0.addr).size();
-        let mut left = if host.has_quota() {
-            self.pool.0.size() / 2
-        } else {
-            u64::MAX
-        };
-        let Pool(pool) = self.pool;
-        move |subnet| {
-            let size = if pool.overlaps(subnet) { subnet.size() } else { 0 };
-            left.checked_sub(size.max(slot)).map(|rest| left = rest).is_some()
-        }
-    }
-
     /// Checks that a host may use a network besides these subnets.
     pub(crate) fn check(
         &self,
@@ -69,15 +54,16 @@ impl Limits {
         let Some(host) = self.members.get(host) else {
             return Ok(());
         };
-        let mut all = others
-            .filter(|subnet| *subnet != network.subnet)
-            .chain([network.subnet]);
-        if all.all(self.quota(host)) {
-            return Ok(());
+
+        let mut quota = AddressQuota::new(self.pool, host);
+        for subnet in others.filter(|subnet| *subnet != network.subnet) {
+            // A subnet from before a grant was withdrawn doesn't keep the host from using other blocks.
+            let _ = quota.take(subnet);
         }
-        Err(NetworkError::Quota {
+
+        quota.take(network.subnet).map_err(|share| NetworkError::Quota {
             host: host.nickname.clone(),
-            pool: self.pool.0,
+            share,
         })
     }
 
@@ -97,14 +83,17 @@ impl Limits {
     pub(crate) fn credible(&self, record: &UsageRecord) -> Option<UsageRecord> {
         let host = self.members.get(record.peer)?;
         let mut record = record.clone();
-        let mut fits = self.quota(host);
+        let mut quota = AddressQuota::new(self.pool, host);
         record.content.nickname.clone_from(&host.nickname);
         record.content.uses.sort_by_key(|used| used.definition.created);
         record.content.uses.retain(|used| {
             let network = &used.definition.network;
-            host.may_use_network(network.name.as_str()) && fits(network.subnet)
+            host.may_use_network(network.name.as_str()) && quota.take(network.subnet).is_ok()
         });
-        record.content.occupied.retain(|subnet| fits(*subnet));
+        record
+            .content
+            .occupied
+            .retain(|subnet| quota.take(*subnet).is_ok());
         if host.role != Role::Admin {
             record.content.confirmed.clear();
         }

@@ -182,6 +182,8 @@ pub(crate) struct Policy {
     documents_lost: bool,
     /// Whether this host has left the cluster. It then publishes no containers, also not to correct their withdrawal.
     has_left: bool,
+    /// Ports whose containers this host could not publish, by interface index.
+    unpublished: BTreeSet<u32>,
     /// Number of errors since the start, for the report.
     errors: u64,
     last_tick: Now,
@@ -242,6 +244,7 @@ impl Policy {
             unsaved,
             documents_lost,
             has_left: false,
+            unpublished: BTreeSet::new(),
             errors: 0,
             last_tick: time.now,
             next_sweep: time.now + SWEEP,

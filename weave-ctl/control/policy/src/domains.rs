@@ -169,6 +169,18 @@ impl NameRules {
     pub fn has(&self, name: &str) -> bool {
         self.named.iter().any(|pattern| pattern.matches(name))
     }
+
+    /// Returns whether a rule for outside names has this name. A wildcard such as `*.local` also covers the local `domain`.
+    #[must_use]
+    pub fn has_as_outside(&self, name: &str, domain: &str) -> bool {
+        let is_outside =
+            |pattern: &&DomainPattern| pattern.0.contains('.') && strip_domain(&pattern.0, domain).is_none();
+
+        self.named
+            .iter()
+            .filter(is_outside)
+            .any(|pattern| pattern.matches(name))
+    }
 }
 
 /// Limits on the DNS queries of a container.

@@ -27,6 +27,8 @@ pub enum PolicyError {
     LabelWithoutValue,
     #[error("container {0} has more than {1} labels: remove some")]
     TooManyLabels(String, usize),
+    #[error("the labels of container {0}, with those of its image, take more than {1} KiB: remove some")]
+    LabelsTooLarge(String, usize),
     #[error("{0} is larger than {size} MiB: divide it", size = .1 >> 20)]
     TooLarge(String, usize),
     #[error("not valid YAML: {0}")]

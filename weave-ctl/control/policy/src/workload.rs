@@ -24,6 +24,8 @@ const PORT_LABEL: &str = "weave.port.";
 const OTHER_VALUE: &str = "*";
 /// Maximum number of labels of a container.
 const MAX_LABELS: usize = 512;
+/// Maximum size of the description of a container in JSON, in bytes. Every host stores it, and the image chooses most of it.
+const MAX_BYTES: usize = 32 << 10;
 const PROTOCOLS: [(&str, u8); 5] = [
     ("tcp", TCP),
     ("udp", UDP),
@@ -106,7 +108,7 @@ impl Workload {
         let others =
             others.filter(|other| chosen.is_none() && **other != namespace && check_name(other).is_ok());
         let namespaces: BTreeSet<String> = others.cloned().collect();
-        Ok(Self {
+        let workload = Self {
             name: text(name),
             namespace,
             ports: named_ports(&labels).collect::<Result<_, _>>()?,
@@ -118,7 +120,13 @@ impl Workload {
             },
             labels: selectable(labels),
             egress,
-        })
+        };
+
+        if encoded_size(&workload) > MAX_BYTES {
+            return Err(PolicyError::LabelsTooLarge(workload.name, MAX_BYTES >> 10));
+        }
+
+        Ok(workload)
     }
 
     /// Returns the container's namespace, followed by those that its image names.
@@ -137,6 +145,11 @@ impl Workload {
             .chain(self.ports.iter().map(|(name, _)| name));
         texts.all(|text| !text.contains(char::is_control))
     }
+}
+
+/// Returns the number of bytes that a value takes in a record.
+pub(crate) fn encoded_size(value: &impl Serialize) -> usize {
+    serde_json::to_vec(value).map_or(usize::MAX, |encoded| encoded.len())
 }
 
 /// Returns the ports that labels name.

@@ -9,9 +9,10 @@ use super::shadowing::OutsideNames;
 use super::wire::{self, Header, Query, Question, Transport, rcode};
 use weave_names::containers::Asker;
 use weave_names::gaps::Gaps;
-use weave_names::resolve::{Outcome, Wanted};
+use weave_names::resolve::{Outcome, OutsideRival, Wanted};
 use weave_names::search::OutsideName;
 use weave_names::zone::{Answer, MAX_NAME, Zone, wire as wire_name};
+use weave_types::address::IpNetwork;
 
 /// Maximum size of a UDP response to a client without EDNS (RFC 1035, 2.3.4), in bytes.
 const PLAIN_UDP: usize = 512;
@@ -72,8 +73,8 @@ impl LocalDomain {
 pub(crate) struct Client {
     /// Protocol over which the query has arrived.
     pub(crate) transport: Transport,
-    /// Address and mask of the weave bridge's subnet that contains the client, if any.
-    pub(crate) subnet: Option<(Ipv4Addr, Ipv4Addr)>,
+    /// Subnet of the weave bridge that contains the client, if any.
+    pub(crate) subnet: Option<IpNetwork>,
     pub(crate) access: Access,
     pub(crate) asker: Asker,
 }
@@ -91,9 +92,9 @@ pub(crate) enum Access {
 
 impl Client {
     fn shares_subnet_with(&self, addr: Option<Ipv4Addr>) -> bool {
-        self.subnet.zip(addr).is_some_and(|((network, mask), addr)| {
-            u32::from(addr) & u32::from(mask) == u32::from(network) & u32::from(mask)
-        })
+        self.subnet
+            .zip(addr)
+            .is_some_and(|(subnet, addr)| subnet.contains(addr.into()))
     }
 
     /// Returns the maximum size of a response, in bytes.
@@ -249,21 +250,35 @@ impl<R: Rng> ResponseBuilder<R> {
         let beside_docker = self.local.beside_docker;
         let is_inside = ends_with(name, domain);
         let end: &[u8] = if is_inside { domain } else { b"\0" };
-        let wanted = Wanted {
+        let mut wanted = Wanted {
             head: name.strip_suffix(end).unwrap_or_default(),
             domain,
             is_inside,
             beside_docker,
-            is_in_rule: self
-                .rules
-                .as_ref()
-                .is_some_and(|rules| rules.has(&wire::text(name))),
+            rival: OutsideRival::None,
         };
-        let is_ours = is_inside || !wanted.is_outside() && !beside_docker;
-        let outcome = zone.resolve(wanted, asker, &mut self.chosen);
-        self.unchecked = outside.withhold(zone, wanted, asker, self.rules.as_deref(), &mut self.chosen);
+        let rules = self.rules.as_deref();
+        if wanted.is_outside() && rules.is_some_and(|rules| rules.has(&wire::text(name))) {
+            wanted.rival = OutsideRival::InRule;
+        }
+
+        let mut outcome = zone.resolve(wanted, asker, &mut self.chosen);
+
+        let rivals = outside.rivals(zone, wanted, asker, rules, &self.chosen);
+        if !rivals.unchecked.is_empty() {
+            // Docker's server would take a replica on this host for the outside name.
+            self.bypasses_docker = zone.containers.has_name(wanted.head);
+            self.unchecked = rivals.unchecked;
+            return Source::Undecided;
+        }
+
+        if rivals.exists {
+            wanted.rival = OutsideRival::Exists;
+            outcome = zone.resolve(wanted, asker, &mut self.chosen);
+        }
+
+        let is_ours = is_inside || (!wanted.is_outside() && !beside_docker);
         match outcome {
-            _ if !self.unchecked.is_empty() => Source::Undecided,
             Outcome::Undecided => Source::Undecided,
             Outcome::Foreign if wanted.is_outside() => {
                 self.bypasses_docker = true;

@@ -481,7 +481,7 @@ fn local_addresses_come_first_in_random_order() {
     assert_eq!(firsts.len(), 6, "no replica is preferred on a named network");
 
     let near = Client {
-        subnet: Some(([10, 32, 0, 5].into(), [255, 255, 255, 254].into())),
+        subnet: Some("10.32.0.5/31".parse().unwrap()),
         ..UDP
     };
     let got = resolve(&zone, near);

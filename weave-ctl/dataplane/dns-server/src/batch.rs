@@ -12,17 +12,22 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeSpec;
 
+use crate::client_networks::Arrival;
+use crate::wire::Transport;
+
 /// Maximum number of datagrams per call.
 pub(crate) const MAX_BATCH: usize = 32;
 /// Maximum length of a query, in bytes. Longer datagrams are dropped, and a connection with a longer query is closed.
 pub(crate) const MAX_QUERY: usize = 2048;
+/// Index that no interface has.
+const NO_INTERFACE: u32 = 0;
 
 /// Addresses of a datagram's client and of this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoints {
     /// Address and port of the client.
     pub(crate) client: SocketAddrV4,
-    /// Address of this server to which the query was sent; `None` if the socket has only one address.
+    /// Address of this server to which the query was sent.
     pub(crate) server: Option<Ipv4Addr>,
 }
 
@@ -35,7 +40,7 @@ pub(crate) struct Batch {
 /// Datagram in a [`Batch`].
 struct Received {
     endpoints: Endpoints,
-    arrived: Instant,
+    arrival: Arrival,
     /// Index of its buffer.
     index: usize,
     length: usize,
@@ -65,11 +70,13 @@ impl Batch {
         let unix_now = UNIX_EPOCH.elapsed().unwrap_or_default();
         for (index, datagram) in datagrams.enumerate() {
             let mut server = None;
+            let mut interface = NO_INTERFACE;
             let mut age = Duration::ZERO;
             for control in datagram.cmsgs().into_iter().flatten() {
                 match control {
                     ControlMessageOwned::Ipv4PacketInfo(info) => {
                         server = Some(info.ipi_spec_dst.s_addr.to_ne_bytes().into());
+                        interface = info.ipi_ifindex.cast_unsigned();
                     }
                     ControlMessageOwned::ScmTimestampns(time) => age = unix_now.saturating_sub(time.into()),
                     _ => {}
@@ -78,11 +85,18 @@ impl Batch {
             let is_complete = !datagram.flags.contains(MsgFlags::MSG_TRUNC);
             if is_complete
                 && let Some(client) = datagram.address.map(SocketAddrV4::from)
-                && let Some(arrived) = now.checked_sub(age)
+                && let Some(time) = now.checked_sub(age)
             {
+                let arrival = Arrival {
+                    source: *client.ip(),
+                    destination: server,
+                    interface: Some(interface),
+                    transport: Transport::Udp,
+                    time,
+                };
                 self.received.push(Received {
                     endpoints: Endpoints { client, server },
-                    arrived,
+                    arrival,
                     index,
                     length: datagram.bytes,
                 });
@@ -91,12 +105,12 @@ impl Batch {
         Ok(())
     }
 
-    /// Returns the datagrams received by the last call of [`Batch::receive`], each with the time of its arrival. On a socket
-    /// without `SO_TIMESTAMPNS`, that is the time of the call.
-    pub(crate) fn queries(&self) -> impl Iterator<Item = (Endpoints, Instant, &[u8])> {
+    /// Returns the datagrams received by the last call of [`Batch::receive`], with their arrivals. On a socket without
+    /// `SO_TIMESTAMPNS`, the time of an arrival is that of the call.
+    pub(crate) fn queries(&self) -> impl Iterator<Item = (Endpoints, Arrival, &[u8])> {
         self.received.iter().filter_map(|one| {
             let query = self.queries.get(one.index)?.get(..one.length)?;
-            Some((one.endpoints, one.arrived, query))
+            Some((one.endpoints, one.arrival, query))
         })
     }
 }

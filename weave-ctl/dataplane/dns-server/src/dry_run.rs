@@ -89,7 +89,8 @@ impl Shared {
                     &mut out,
                 );
                 if let (Verdict::Local, Some(answer)) = (verdict, Response::read(&out)) {
-                    let spellings = self.egress.spellings(name.clone());
+                    let mut spellings = self.egress.spellings(name.clone());
+                    spellings.retain(|name| !rules.has_as_outside(name, &self.egress.domain));
                     all.extend(
                         spellings
                             .iter()

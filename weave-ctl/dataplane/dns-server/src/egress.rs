@@ -188,7 +188,8 @@ impl Egress {
             .spellings(name)
             .into_iter()
             .chain(client.synonym.clone())
-            .filter(|name| client.rules.has(name));
+            .filter(|name| client.rules.has(name))
+            .filter(|name| verdict != Verdict::Local || !client.rules.has_as_outside(name, &self.domain));
         let resolved = Vec::from_iter(names.flat_map(|name| resolutions(&name, &answer, verdict)));
         if resolved.is_empty() {
             return;

@@ -26,6 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::answer::put_servfail;
+use super::batch::MAX_QUERY;
 use super::socket_pool::open_beside;
 use super::upstream::DOCKER_DNS;
 use super::wire::{HEADER, RCODE, rcode};
@@ -84,7 +85,7 @@ pub async fn serve_tcp(
 
 async fn serve_connection(mut client: TcpStream, relay: Arc<Relay>) -> io::Result<()> {
     while !*relay.daemon_is_back.borrow() {
-        let query = timeout(TIMEOUT, read_frame(&mut client)).await??;
+        let query = timeout(TIMEOUT, read_query(&mut client)).await??;
         let response = relay.resolve(&query).await?;
         timeout(TIMEOUT, write_frame(&mut client, &response)).await??;
     }
@@ -195,9 +196,24 @@ pub(crate) fn has_single_label(query: &[u8]) -> bool {
 }
 
 /// Reads a message with its length prefix (RFC 1035, 4.2.2).
-pub(crate) async fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let mut message = vec![0; stream.read_u16().await?.into()];
+async fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    read_at_most(stream, u16::MAX.into()).await
+}
+
+/// As [`read_frame`], for a message from a client, whose length is limited.
+pub(crate) async fn read_query(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    read_at_most(stream, MAX_QUERY).await
+}
+
+async fn read_at_most(stream: &mut TcpStream, max_length: usize) -> io::Result<Vec<u8>> {
+    let length = usize::from(stream.read_u16().await?);
+    if length > max_length {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+
+    let mut message = vec![0; length];
     stream.read_exact(&mut message).await?;
+
     Ok(message)
 }
 

@@ -1,7 +1,6 @@
 //! Queries that have to wait: for the zone after a start (see [`weave_names::gaps`]), for a check of outside names, for
 //! their client's egress rules, or for Docker's server.
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,10 +9,11 @@ use rand::rngs::SmallRng;
 use tokio::time::{Instant, sleep};
 
 use super::answer::{ResponseBuilder, Verdict, put_error, put_servfail};
+use super::client_networks::Arrival;
 use super::clients::Admission;
 use super::server::Shared;
 use super::tcp::resolve_upstream;
-use crate::wire::{Transport, rcode};
+use crate::wire::rcode;
 
 /// Maximum number of held UDP queries of one server. Further ones are dropped, and their clients repeat them.
 pub(crate) const MAX_HELD: usize = 1024;
@@ -26,12 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub(crate) struct Request {
     pub(crate) message: Vec<u8>,
-    pub(crate) from: Ipv4Addr,
-    /// Address of this server that the client has used.
-    pub(crate) to: Option<Ipv4Addr>,
-    pub(crate) transport: Transport,
-    /// Time before which the query had not arrived.
-    pub(crate) arrived: std::time::Instant,
+    pub(crate) arrival: Arrival,
 }
 
 /// Returns the response to a query as soon as it is known; nothing if there is to be none.
@@ -42,12 +37,8 @@ pub(crate) async fn answer(shared: &Shared, mut request: Request) -> Vec<u8> {
     let mut from_docker = None;
     while Instant::now() < deadline {
         let unconfirmed = from_docker.take();
-        let client = shared.identify(
-            shared
-                .networks()
-                .client(request.transport, request.from, request.to),
-        );
-        let admission = shared.admit(&shared.zone.read(), client.asker, request.arrived);
+        let client = shared.identify(&request.arrival);
+        let admission = shared.admit(&shared.zone.read(), client.asker, &request.arrival);
         let mut restricted = match admission {
             Admission::Unrestricted => None,
             Admission::Restricted(restricted) => Some(restricted),

@@ -20,9 +20,10 @@ use weave_types::sockopt;
 
 use super::answer::{Access, put_servfail};
 use super::batch::{self, Batch};
-use super::fallback::{MAX_PENDING, TIMEOUT, has_single_label, read_frame, write_frame};
+use super::client_networks::{Arrival, ClientNetworks};
+use super::fallback::{MAX_PENDING, TIMEOUT, has_single_label, read_query, write_frame};
 use super::quota::{Quota, Slot};
-use super::server::{ClientNetworks, Listen};
+use super::server::Listen;
 use super::upstream::{ServerSource, Upstream};
 use super::wire::{QR, Query, RCODE, Transport, rcode};
 use super::{tcp, udp};
@@ -57,8 +58,8 @@ impl Settings {
     #[must_use]
     pub fn is_reached_at(&self, nameserver: Ipv4Addr) -> bool {
         let listens_at = |ip| self.addresses.iter().any(|address| *address.ip() == ip);
-        let is_nearby = self.networks.client(Transport::Udp, nameserver, None).access == Access::Full;
-        listens_at(nameserver) || listens_at(Ipv4Addr::UNSPECIFIED) && is_nearby
+
+        listens_at(nameserver) || (listens_at(Ipv4Addr::UNSPECIFIED) && self.networks.is_nearby(nameserver))
     }
 
     /// Opens one of the server's sockets again.
@@ -137,8 +138,8 @@ impl Forwarder {
                 .async_io(Interest::READABLE, || received.receive(&*socket))
                 .await?;
             while jobs.try_join_next().is_some() {}
-            for (endpoints, _, query) in received.queries() {
-                let Some(slot) = self.admit(*endpoints.client.ip(), Transport::Udp) else {
+            for (endpoints, arrival, query) in received.queries() {
+                let Some(slot) = self.admit(&arrival) else {
                     continue;
                 };
                 let forwarder = Arc::clone(&self);
@@ -163,7 +164,8 @@ impl Forwarder {
             let (stream, from) = listener.accept().await?;
             while jobs.try_join_next().is_some() {}
             if let IpAddr::V4(client) = from.ip()
-                && let Some(slot) = self.admit(client, Transport::Tcp)
+                && let Ok(arrival) = tcp::arrival_of(&stream, client)
+                && let Some(slot) = self.admit(&arrival)
             {
                 jobs.spawn(Arc::clone(&self).serve_connection(stream, slot));
             }
@@ -172,7 +174,7 @@ impl Forwarder {
 
     async fn serve_connection(self: Arc<Self>, mut client: TcpStream, _slot: Slot) -> io::Result<()> {
         loop {
-            let query = timeout(TIMEOUT, read_frame(&mut client)).await??;
+            let query = timeout(TIMEOUT, read_query(&mut client)).await??;
             let Some(response) = self.resolve(&query, Transport::Tcp).await else {
                 return Ok(());
             };
@@ -181,10 +183,10 @@ impl Forwarder {
     }
 
     /// Returns a slot, unless the client may not resolve outside names or has used its share.
-    fn admit(&self, client: Ipv4Addr, transport: Transport) -> Option<Slot> {
-        match self.settings.networks.client(transport, client, None).access {
-            _ if self.settings.sandboxes.contains(&client.into()) => None,
-            Access::Full => self.pending.acquire(client),
+    fn admit(&self, arrival: &Arrival) -> Option<Slot> {
+        match self.settings.networks.client(arrival).access {
+            _ if self.settings.sandboxes.contains(&arrival.source.into()) => None,
+            Access::Full => self.pending.acquire(arrival.source),
             Access::Local | Access::Denied => None,
         }
     }

@@ -15,7 +15,8 @@
 //! - **Networks and projects.** Each entry carries both in the container ID, so a name never arrives without them. Those
 //!   of the asker come from a table of this host's containers (`containers.rs`), which also has the names on
 //!   Docker's other networks: Docker's own server would answer from whichever network sorts first.
-//! - **Clients.** The server recognises containers and this host by the source address. The number of queries that
+//! - **Clients.** The server recognises containers and this host by source address and interface
+//!   (`client_networks.rs`). The number of queries that
 //!   wait for other servers is limited, and each client can have only a part of them, so that none can block the
 //!   others.
 //! - **Listening addresses.** The server listens at the address of Docker's bridge as soon as that exists, at all
@@ -36,8 +37,10 @@ mod answer_tests;
 mod batch;
 mod cache;
 pub mod client;
+pub mod client_networks;
 mod clients;
 pub(crate) mod counters;
+mod cpu_budget;
 pub mod dry_run;
 pub mod egress;
 pub mod fallback;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener as StdListener, UdpSocket};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -12,11 +12,14 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use weave_sockets::{Claim, DnsPart, Key};
+use weave_types::address::ipv4;
 use weave_types::sockopt;
 
-use super::answer::{Access, Client, LocalDomain, ResponseBuilder, Verdict};
+use super::answer::{Client, LocalDomain, ResponseBuilder, Verdict};
+use super::client_networks::{Arrival, ClientNetworks, HostAddresses, SecondaryClients};
 use super::clients::{Admission, Restricted, Sender};
 use super::counters::{Counters, Counts};
+use super::cpu_budget::CpuBudget;
 use super::egress::{Egress, Opening};
 use super::held::MAX_HELD;
 use super::host_fallback::Settings;
@@ -26,7 +29,6 @@ use super::shadowing::OutsideNames;
 use super::udp::Responder;
 use super::upstream::{IN_CONTAINER_ADDRESS, ServerSource, Upstream, lock};
 use super::{other_servers, tcp, udp};
-use crate::wire::Transport;
 use weave_names::containers::Asker;
 use weave_names::zone::{SharedZone, Zone};
 use weave_policy::domains::Clients;
@@ -140,6 +142,8 @@ pub(crate) struct Shared {
     pub(super) pending: Arc<Quota>,
     /// Quota of queries that wait for the zone.
     pub(super) held: Arc<Quota>,
+    /// `None` for the server at the host's addresses, which has a thread of its own.
+    budget: Option<CpuBudget>,
     /// Buffers shared by all servers inside containers.
     pub(super) responder: Arc<Mutex<Responder>>,
     networks: RwLock<ClientNetworks>,
@@ -164,57 +168,6 @@ struct Listeners {
     docker: Option<Ipv4Addr>,
     /// True once the server has been stopped.
     closed: bool,
-}
-
-/// Address of an interface and its subnet mask.
-pub(crate) type Subnet = (Ipv4Addr, Ipv4Addr);
-
-/// Networks that decide, by a client's address, which names the client may resolve.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct ClientNetworks {
-    /// Addresses of the weave bridge.
-    bridge: Vec<Subnet>,
-    /// Other subnets with containers, on this host or another, and the single addresses of this host.
-    others: Vec<Subnet>,
-    /// True if clients outside these subnets may resolve the names of this cluster too. Set if the user chose the
-    /// listening address, and with it who can reach the server.
-    open: bool,
-}
-
-impl ClientNetworks {
-    /// Classifies a client by its address and the address of this server that it used.
-    pub(crate) fn client(
-        &self,
-        transport: Transport,
-        client: Ipv4Addr,
-        local_address: Option<Ipv4Addr>,
-    ) -> Client {
-        let within = |(address, mask): &&Subnet| {
-            u32::from(client) & u32::from(*mask) == u32::from(*address) & u32::from(*mask)
-        };
-        let subnet = self.bridge.iter().find(within).copied();
-        // The kernel drops packets from outside that have an address of this host as their source. Docker's masquerading
-        // rule can give this host's queries any of those.
-        let has_own_address = self.others.contains(&(client, Ipv4Addr::BROADCAST));
-        let is_host = client.is_loopback() || local_address == Some(client) || has_own_address;
-        let is_trusted = subnet.is_some() || is_host || self.others.iter().any(|subnet| within(&subnet));
-        let access = match (is_trusted, self.open) {
-            (true, _) => Access::Full,
-            (false, true) => Access::Local,
-            (false, false) => Access::Denied,
-        };
-        let asker = if is_host {
-            Asker::Host
-        } else {
-            Asker::Address(client.into())
-        };
-        Client {
-            transport,
-            subnet,
-            access,
-            asker,
-        }
-    }
 }
 
 impl Shared {
@@ -248,16 +201,24 @@ impl Shared {
         self.chosen.get_or_init(|| Arc::new(of_host.with_servers(chosen)))
     }
 
-    /// Decides about a query that had not arrived before a time.
-    pub(super) fn admit(&self, zone: &Zone, asker: Asker, arrived: Instant) -> Admission {
-        let sender = match asker {
-            Asker::Host => return Admission::Unrestricted,
-            Asker::Address(address) => Sender::At(address, arrived),
+    /// Returns the egress rules for a query.
+    pub(super) fn admit(&self, zone: &Zone, asker: Asker, arrival: &Arrival) -> Admission {
+        let clients = self.egress.clients();
+
+        match asker {
+            Asker::Host => Admission::Unrestricted,
+            // The port of a secondary interface may be reported later than that of the weave interface.
+            Asker::Address(address) => match clients.admit(Sender::At(arrival.source.into(), arrival.time)) {
+                Admission::Unrestricted if address != arrival.source => {
+                    clients.admit(Sender::At(address, arrival.time))
+                }
+                admission => admission,
+            },
             Asker::Container(_) | Asker::Unknown => {
-                Sender::Inside(zone.containers.weave_address_of(asker), self.started)
+                let address = zone.containers.weave_address_of(asker);
+                clients.admit(Sender::Inside(address, self.started))
             }
-        };
-        self.egress.clients().admit(sender)
+        }
     }
 
     /// As [`ResponseBuilder::answer`], but holds the queries of clients with egress rules, and those for Docker's server.
@@ -267,11 +228,11 @@ impl Shared {
         request: &[u8],
         zone: &Zone,
         client: Client,
-        arrived: Instant,
+        arrival: &Arrival,
         out: &mut Vec<u8>,
     ) -> Verdict {
         out.clear();
-        match self.admit(zone, client.asker, arrived) {
+        match self.admit(zone, client.asker, arrival) {
             Admission::Unrestricted => match builder.answer(request, zone, &self.outside, client, out) {
                 Verdict::Forward if self.is_docker(self.upstream(builder.bypasses_docker)) => Verdict::Hold,
                 verdict => verdict,
@@ -281,13 +242,35 @@ impl Shared {
         }
     }
 
-    /// Returns the client as the container in which this server runs, if it does.
-    pub(super) fn identify(&self, client: Client) -> Client {
-        let asker = self
-            .inside
-            .as_ref()
-            .map_or(client.asker, |(_, asker)| *asker.borrow());
-        Client { asker, ..client }
+    /// Returns the sender of a query. Inside a container, that is always the container.
+    pub(super) fn identify(&self, arrival: &Arrival) -> Client {
+        let mut client = self.networks().client(arrival);
+
+        if let Some((_, asker)) = &self.inside {
+            client.asker = *asker.borrow();
+        }
+
+        client
+    }
+
+    /// Returns whether this server runs inside a container.
+    pub(super) fn is_in_container(&self) -> bool {
+        self.inside.is_some()
+    }
+
+    /// Does work for the clients of this server, at the expense of their budget.
+    pub(super) async fn charge<F: Future>(&self, work: F) -> F::Output {
+        match &self.budget {
+            Some(budget) => budget.charge(work).await,
+            None => work.await,
+        }
+    }
+
+    /// Waits until the budget allows further queries.
+    pub(super) async fn wait_for_budget(&self) {
+        if let Some(budget) = &self.budget {
+            budget.wait().await;
+        }
     }
 
     /// Waits briefly until the container in which this server runs is known. Its first process asks before Docker has
@@ -300,8 +283,12 @@ impl Shared {
         }
     }
 
-    pub(super) fn networks(&self) -> RwLockReadGuard<'_, ClientNetworks> {
+    fn networks(&self) -> RwLockReadGuard<'_, ClientNetworks> {
         self.networks.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn networks_mut(&self) -> RwLockWriteGuard<'_, ClientNetworks> {
+        self.networks.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -362,7 +349,7 @@ impl Handle {
             return given.port() == PORT && [ip, Ipv4Addr::UNSPECIFIED].contains(given.ip());
         }
         // A server that listens on all addresses does not get those of the weave bridge.
-        if self.0.networks().bridge.iter().any(|(address, _)| *address == ip) {
+        if self.0.networks().host.exposed.iter().any(|own| own.ip() == ip) {
             return self.addresses().iter().any(|address| *address.ip() == ip);
         }
         self.answers_at(ip)
@@ -476,18 +463,33 @@ impl Handle {
         self.0.counters.counts()
     }
 
-    /// Sets the address of Docker's bridge, the addresses of the weave bridge, and the subnets of other clients.
-    /// Clients in a subnet of the weave bridge get addresses of the same subnet first. Except with [`Listen::At`], starts
-    /// and stops listeners to match the addresses of both bridges; without Docker, the loopback address takes the place
+    /// Returns the addresses that were last passed to [`Self::set_addresses`].
+    #[must_use]
+    pub fn host_addresses(&self) -> HostAddresses {
+        self.0.networks().host.clone()
+    }
+
+    /// Sets the addresses that attached containers have besides those of weave.
+    pub fn set_secondary_clients(&self, clients: SecondaryClients) {
+        if self.0.networks().secondary != clients {
+            self.0.networks_mut().secondary = clients;
+            self.notify_observer();
+        }
+    }
+
+    /// Sets the addresses of the host and the subnets of its clients. Except with [`Listen::At`], starts and stops listeners
+    /// to match the addresses of Docker's bridge and the weave bridge; without Docker, the loopback address takes the place
     /// of its bridge. Must be called inside a tokio runtime.
-    pub async fn set_addresses(&self, docker: Option<Ipv4Addr>, bridge: Vec<Subnet>, others: Vec<Subnet>) {
-        let wanted = bridge.iter().map(|(address, _)| *address);
-        let mut wanted: BTreeSet<_> = wanted.chain([docker.unwrap_or(Ipv4Addr::LOCALHOST)]).collect();
-        *self.0.networks.write().unwrap_or_else(PoisonError::into_inner) = ClientNetworks {
-            bridge,
-            others,
-            open: matches!(self.0.listen, Listen::At(_)),
-        };
+    pub async fn set_addresses(&self, addresses: HostAddresses) {
+        let docker = addresses.docker;
+        let mut wanted: BTreeSet<Ipv4Addr> = ipv4(&addresses.exposed).map(|own| own.addr.into()).collect();
+        wanted.insert(docker.unwrap_or(Ipv4Addr::LOCALHOST));
+
+        self.0
+            .upstream
+            .set_unchecked_bridges(addresses.unchecked_bridges.clone());
+        self.0.networks_mut().host = addresses;
+
         let port = match self.0.listen {
             Listen::At(_) => return self.notify_observer(),
             Listen::Follow(port) => port,
@@ -689,7 +691,7 @@ impl Listener {
         let ours = (shared.clone(), udp.clone(), stopped);
         let handle = std::thread::Builder::new()
             .name("dns".to_owned())
-            .spawn(move || udp::serve(&ours.0, &ours.1, *listen.ip(), &ours.2, &jobs))
+            .spawn(move || udp::serve(&ours.0, &ours.1, &ours.2, &jobs))
             .map_err(failed("UDP"))?;
         // Same wording as Weave Net (cli.md 5).
         tracing::info!("Listening for DNS queries on {address}");
@@ -716,7 +718,7 @@ impl Listener {
         claims: [Claim; 2],
     ) -> Self {
         let (jobs, waiting) = mpsc::channel(MAX_PENDING + MAX_HELD);
-        let answers = udp::serve_task(shared.clone(), udp.clone(), *address.ip(), jobs);
+        let answers = udp::serve_task(shared.clone(), udp.clone(), jobs);
         tracing::debug!(%address, "Listening for DNS queries in a container");
         Self {
             address,
@@ -788,6 +790,7 @@ impl Server {
             zone,
             outside: Arc::new(OutsideNames::new(Arc::clone(of_host))),
             upstream,
+            budget: inside.as_ref().map(|_| CpuBudget::new()),
             inside,
             started: Instant::now(),
             counters,
@@ -797,7 +800,7 @@ impl Server {
             held: Quota::new(MAX_HELD),
             responder,
             networks: RwLock::new(ClientNetworks {
-                open: matches!(listen, Listen::At(_)),
+                is_open: matches!(listen, Listen::At(_)),
                 ..ClientNetworks::default()
             }),
             listen,

@@ -15,6 +15,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use weave_types::name::PeerName;
 
 use super::answer::LocalDomain;
+use super::client_networks::HostAddresses;
 use super::counters::Counts;
 use super::server::{Config, Listen, Server};
 use weave_names::entry::{NameScope, Tags};
@@ -334,7 +335,6 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
     // Another program uses the port on one of the addresses.
     let holder = TcpListener::bind(others).unwrap();
     let port = holder.local_addr().unwrap().port();
-    let subnet = |address: SocketAddrV4| (*address.ip(), Ipv4Addr::BROADCAST);
     let listening = |server: &Server| -> Vec<Ipv4Addr> {
         let all = server.handle().addresses().into_iter().map(|a| *a.ip());
         all.filter(|ip| *ip != Ipv4Addr::LOCALHOST).collect()
@@ -352,7 +352,7 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
 
     server
         .handle()
-        .set_addresses(None, [ours, others, gone].map(subnet).into(), Vec::new())
+        .set_addresses(host_addresses(None, &[ours, others, gone]))
         .await;
     assert_eq!(listening(&server), [*ours.ip(), *gone.ip()]);
     let to = |address: SocketAddrV4| SocketAddrV4::new(*address.ip(), port);
@@ -363,7 +363,7 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
     drop(holder);
     server
         .handle()
-        .set_addresses(None, [ours, others].map(subnet).into(), Vec::new())
+        .set_addresses(host_addresses(None, &[ours, others]))
         .await;
     assert_eq!(listening(&server), [*ours.ip(), *others.ip()]);
     UdpSocket::bind(to(gone)).expect("free again");
@@ -374,13 +374,25 @@ async fn listeners_follow_the_addresses_of_the_bridge() {
     let docker = Some(*gone.ip());
     server
         .handle()
-        .set_addresses(docker, [ours].map(subnet).into(), Vec::new())
+        .set_addresses(host_addresses(docker, &[ours]))
         .await;
     assert_eq!(server.handle().address(), to(gone));
     assert_eq!(server.handle().addresses(), [to(ours), to(gone)]);
     assert!(address(&resolve(to(gone), &query("seven.weave.local.", 1))).is_some());
     server.stop().await;
     TcpListener::bind(to(ours)).expect("free again");
+}
+
+fn host_addresses(docker: Option<Ipv4Addr>, exposed: &[SocketAddrV4]) -> HostAddresses {
+    let exposed = exposed
+        .iter()
+        .map(|address| std::net::IpAddr::V4(*address.ip()).into());
+
+    HostAddresses {
+        docker,
+        exposed: exposed.collect(),
+        ..HostAddresses::default()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

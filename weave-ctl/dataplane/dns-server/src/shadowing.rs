@@ -33,6 +33,25 @@ const MAX_CHECKS: usize = 32;
 struct Known {
     exists: bool,
     checked: Instant,
+    /// Whether a server has answered. If not, `exists` is a guess.
+    is_confirmed: bool,
+}
+
+impl Known {
+    fn is_due(&self) -> bool {
+        let lifetime = if self.is_confirmed { LIFETIME } else { TIMEOUT };
+
+        self.checked.elapsed() > lifetime
+    }
+}
+
+/// Outside names that compete with the answers to one query.
+#[derive(Default)]
+pub(crate) struct Rivals {
+    /// Whether any is known to exist.
+    pub(crate) exists: bool,
+    /// Those that need [`OutsideNames::check`].
+    pub(crate) unchecked: Vec<OutsideName>,
 }
 
 /// Outside names that the clients of one server may have meant.
@@ -61,54 +80,79 @@ impl OutsideNames {
         }
     }
 
-    /// Removes the answers that would hide an outside name. Returns the names that need [`Self::check`] before that is known.
-    pub(crate) fn withhold(
+    /// Returns what is known about the outside names that some of these answers have no right to hide.
+    pub(crate) fn rivals(
         &self,
         zone: &Zone,
         wanted: Wanted<'_>,
         asker: Asker,
         rules: Option<&NameRules>,
-        answers: &mut Vec<Answer>,
+        answers: &[Answer],
+    ) -> Rivals {
+        if self.host.is_none() || zone.members.is_none() || answers.iter().all(|answer| answer.local) {
+            return Rivals::default();
+        }
+
+        let mut names = self.hidden_names(zone, wanted, asker, answers);
+
+        // A name that the client may not look up can't be meant, and must not leave the host.
+        if let Some(rules) = rules {
+            names.retain(|outside| {
+                rules.may_resolve(&outside.name) && rules.denial_of(&outside.name).is_none()
+            });
+        }
+
+        let known = lock(&self.known);
+        let exists = names
+            .iter()
+            .filter_map(|name| known.get(name))
+            .any(|result| result.exists);
+        names.retain(|name| known.get(name).is_none_or(Known::is_due));
+
+        Rivals {
+            exists,
+            unchecked: names,
+        }
+    }
+
+    /// Returns the outside names that the asker would get without the answers that have no grant.
+    fn hidden_names(
+        &self,
+        zone: &Zone,
+        wanted: Wanted<'_>,
+        asker: Asker,
+        answers: &[Answer],
     ) -> Vec<OutsideName> {
-        if self.host.is_none()
-            || zone.members.is_none()
-            || wanted.is_outside()
-            || answers.iter().all(|answer| answer.local)
-        {
-            return Vec::new();
-        }
         let head = wire::text(wanted.head);
-        let may_hide = |answer: &Answer| zone.may_hide(answer, &head, asker);
-        if answers.iter().all(may_hide) || !zone.has_exit(asker) {
+        let scope = zone.scope_of(asker);
+
+        let is_ungranted = |answer: &&Answer| !zone.may_hide(answer, &head, scope);
+        let ungranted: Vec<&Answer> = answers.iter().filter(is_ungranted).collect();
+        if ungranted.is_empty() || !zone.has_exit(asker) || ends_in_compose_network(&head) {
             return Vec::new();
         }
+
+        // Containers that ask at the host's address get the local domain from their host name, or from `attach`.
         let domain = wire::text(wanted.domain);
         let search = self.search_list(zone, asker);
-        // Containers that ask at the host's address get the local domain from their host name, or from `attach`.
         let searches_domain =
-            search.domains.contains(&domain) || asker != Asker::Host && !wanted.beside_docker;
+            search.domains.contains(&domain) || (asker != Asker::Host && !wanted.beside_docker);
         if (wanted.is_inside || asker == Asker::Host) && !searches_domain {
             return Vec::new();
         }
-        let mut names = search.hidden_by(&head, &domain);
-        // A name that the client may not look up can't be meant, and must not leave the host.
-        names.retain(|outside| {
-            rules.is_none_or(|rules| {
-                rules.may_resolve(&outside.name) && rules.denial_of(&outside.name).is_none()
-            })
-        });
-        let known = lock(&self.known);
-        if names
+
+        // A single label is rarely an outside name, so it is sent upstream only for another project's container.
+        let is_foreign = ungranted
             .iter()
-            .any(|name| known.get(name).is_some_and(|known| known.exists))
-        {
-            answers.retain(may_hide);
+            .any(|answer| answer.tags.network.is_some() && Some(&answer.scope) != scope);
+
+        let mut names = search.hidden_by(&head, &domain);
+        if wanted.is_inside {
+            names.extend(search.tried_last(&head));
+        } else if wanted.is_outside() || is_foreign {
+            names.push(OutsideName::as_written(&head));
         }
-        names.retain(|name| {
-            known
-                .get(name)
-                .is_none_or(|known| known.checked.elapsed() > LIFETIME)
-        });
+
         names
     }
 
@@ -174,9 +218,19 @@ impl OutsideNames {
         if earlier.is_none() && known.len() >= MAX_NAMES {
             known.clear();
         }
-        let checked = Instant::now();
-        known.insert(name, Known { exists, checked });
+        let result = Known {
+            exists,
+            checked: Instant::now(),
+            is_confirmed: found.is_some(),
+        };
+        known.insert(name, result);
     }
+}
+
+/// Returns whether a name has the form `SERVICE.PROJECT_NETWORK`. No outside domain has an underscore.
+fn ends_in_compose_network(name: &str) -> bool {
+    name.rsplit_once('.')
+        .is_some_and(|(_, label)| label.contains('_'))
 }
 
 /// Returns whether a name has addresses of its own; `None` if no server says. A wildcard in a search domain does not count,

@@ -6,9 +6,10 @@ use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, SockFilter, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 
+use super::client_networks::BridgeAddresses;
 use super::upstream::{IN_CONTAINER_ADDRESS, lock};
 use weave_linux::Netns;
 
@@ -32,6 +33,8 @@ pub(crate) struct SocketPool {
     idle: Mutex<Vec<PooledSocket>>,
     /// Socket in the container whose Docker server is asked; `None` if queries leave from the host.
     container: Option<Arc<UdpSocket>>,
+    /// Bridges on which a container can forge the address of a server.
+    pub(crate) unchecked_bridges: Mutex<BridgeAddresses>,
 }
 
 /// Opens a non-blocking socket in the container that `other` is in, at the address whose queries aren't redirected.
@@ -74,12 +77,33 @@ impl SocketPool {
         }
         let socket = UdpSocket::from_std(self.open(server, Type::DGRAM).await?.into())?;
         socket.connect(server).await?;
+        self.shield(&socket, server)?;
+
         let created = Instant::now();
         Ok(PooledSocket {
             socket,
             server,
             created,
         })
+    }
+
+    /// Makes a connected socket ignore the bridges of containers, except the one that leads to its server. A forged response
+    /// would reach all other containers through the cache.
+    fn shield(&self, socket: &UdpSocket, server: SocketAddr) -> io::Result<()> {
+        let source = socket.local_addr()?.ip();
+
+        // An address of this host may be the published port of a container. The kernel drops packets that forge it.
+        if source == server.ip() || source.is_loopback() {
+            return Ok(());
+        }
+
+        let bridges = lock(&self.unchecked_bridges);
+        let others = bridges
+            .iter()
+            .filter(|(_, addresses)| !addresses.contains(&source));
+        let program = ignore_interfaces(others.map(|(index, _)| *index));
+
+        SockRef::from(socket).attach_filter(&program)
     }
 
     fn take(&self, server: SocketAddr) -> Option<PooledSocket> {
@@ -96,6 +120,26 @@ impl SocketPool {
             idle.push(used);
         }
     }
+}
+
+/// Returns a socket filter that drops what arrives on these interfaces (socket(7), `SO_ATTACH_FILTER`).
+fn ignore_interfaces(indices: impl Iterator<Item = u32>) -> Vec<SockFilter> {
+    /// A filter has room for 4,096 instructions.
+    const MAX_INTERFACES: usize = 2000;
+    const LOAD: u16 = (libc::BPF_LD | libc::BPF_W | libc::BPF_ABS) as u16;
+    const JUMP_IF_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ) as u16;
+    const KEEP_BYTES: u16 = libc::BPF_RET as u16;
+
+    let interface = (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX).cast_unsigned();
+    let mut program = vec![SockFilter::new(LOAD, 0, 0, interface)];
+
+    for index in indices.take(MAX_INTERFACES) {
+        program.push(SockFilter::new(JUMP_IF_EQUAL, 0, 1, index));
+        program.push(SockFilter::new(KEEP_BYTES, 0, 0, 0));
+    }
+
+    program.push(SockFilter::new(KEEP_BYTES, 0, 0, u32::MAX));
+    program
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use weave_types::sockopt;
 use super::answer::{ResponseBuilder, Verdict, put_servfail};
 use super::batch::MAX_QUERY;
 use super::cache::{put_answer, put_key};
+use super::client_networks::Arrival;
 use super::held::{self, Request};
 use super::quota::Quota;
 use super::server::Shared;
@@ -31,6 +32,8 @@ use crate::wire::Transport;
 
 /// Maximum number of connections, of which one client gets at most half. Further connections are closed at once.
 const MAX_CONNECTIONS: usize = 256;
+/// The same inside a container. Each container has a server of its own.
+const MAX_CONNECTIONS_IN_CONTAINER: usize = 64;
 /// Time after which a connection without a complete query is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a client has to accept a response.
@@ -53,11 +56,18 @@ pub(crate) fn bind(listen: SocketAddrV4) -> io::Result<StdListener> {
 
 /// Accepts connections. Aborting this task closes all of them.
 pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
-    let quota = Quota::new(MAX_CONNECTIONS);
+    let quota = Quota::new(if shared.is_in_container() {
+        MAX_CONNECTIONS_IN_CONTAINER
+    } else {
+        MAX_CONNECTIONS
+    });
     let mut connections = JoinSet::new();
+
     loop {
         while connections.try_join_next().is_some() {}
-        match listener.accept().await {
+        shared.wait_for_budget().await;
+
+        match shared.charge(listener.accept()).await {
             Ok((stream, SocketAddr::V4(from))) => {
                 let Some(slot) = quota.acquire(*from.ip()) else {
                     continue;
@@ -65,7 +75,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
                 let shared = shared.clone();
                 connections.spawn(async move {
                     // Errors of one connection concern only its client, which sees the connection close.
-                    let _ = serve_connection(&shared, stream, *from.ip()).await;
+                    let _ = shared.charge(serve_connection(&shared, stream, *from.ip())).await;
                     drop(slot);
                 });
             }
@@ -80,11 +90,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
 
 async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr) -> io::Result<()> {
     let _ = stream.set_nodelay(true);
-    let local_address = match stream.local_addr()?.ip() {
-        IpAddr::V4(local_address) => Some(local_address),
-        IpAddr::V6(_) => None,
-    };
-    let arrived = established_at(&stream)?;
+    let arrival = arrival_of(&stream, from)?;
     shared.wait_until_identified().await;
 
     let mut builder = ResponseBuilder::new(shared.local.clone(), StdRng::seed_from_u64(rand::random()));
@@ -94,6 +100,8 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
     let mut until = Instant::now() + IDLE_TIMEOUT;
 
     loop {
+        shared.wait_for_budget().await;
+
         let mut ready = VecDeque::new();
         while waiting.len() < MAX_PENDING
             && let Some(request) = take_frame(&mut read)?
@@ -101,23 +109,20 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
             until = Instant::now() + IDLE_TIMEOUT;
 
             let mut out = Vec::new();
-            let client = shared.identify(shared.networks().client(Transport::Tcp, from, local_address));
+            let client = shared.identify(&arrival);
             let verdict = shared.answer(
                 &mut builder,
                 &request,
                 &shared.zone.read(),
                 client,
-                arrived,
+                &arrival,
                 &mut out,
             );
             shared.counters.count(verdict);
 
             let request = Request {
                 message: request,
-                from,
-                to: local_address,
-                transport: Transport::Tcp,
-                arrived,
+                arrival,
             };
             match verdict {
                 Verdict::Forward => {
@@ -154,6 +159,22 @@ async fn serve_connection(shared: &Shared, mut stream: TcpStream, from: Ipv4Addr
     }
 }
 
+/// Describes a connection on which nothing has been sent yet.
+pub(crate) fn arrival_of(stream: &TcpStream, source: Ipv4Addr) -> io::Result<Arrival> {
+    let destination = match stream.local_addr()?.ip() {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    };
+
+    Ok(Arrival {
+        source,
+        destination,
+        interface: None,
+        transport: Transport::Tcp,
+        time: established_at(stream)?,
+    })
+}
+
 /// Returns when a connection was established, which may be long before it was accepted. Nothing must have been sent on it.
 fn established_at(stream: &TcpStream) -> io::Result<std::time::Instant> {
     /// Longest tick of the kernel's clock, by which the age may be too small.
@@ -173,9 +194,9 @@ pub(crate) async fn resolve_upstream(
 ) -> Vec<u8> {
     let Request {
         message: request,
-        from,
-        transport,
-        ..
+        arrival: Arrival {
+            source, transport, ..
+        },
     } = request;
     let mut key = Vec::new();
     let mut out = Vec::new();
@@ -187,7 +208,7 @@ pub(crate) async fn resolve_upstream(
             put_answer(&answer, &request, age, &mut out);
             shared.counters.count(Verdict::Cached);
         }
-        None => match shared.pending.acquire(from) {
+        None => match shared.pending.acquire(source) {
             Some(slot) => {
                 forward_one(
                     (shared, upstream),

@@ -2,7 +2,7 @@
 //! servers.
 
 use std::io::{self, PipeReader};
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{IpAddr, SocketAddrV4, UdpSocket};
 use std::os::fd::{AsFd as _, AsRawFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,29 +48,21 @@ pub(crate) struct ForwardedQuery {
     container: Option<IpAddr>,
 }
 
-/// Binds the UDP socket. On 0.0.0.0, each response leaves from the address that received its query.
+/// Binds the UDP socket, which reports the interface and the destination of each query.
 pub(crate) fn bind(listen: SocketAddrV4) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))?;
-    if listen.ip().is_unspecified() {
-        sockopt::set(&socket, libc::IPPROTO_IP, libc::IP_PKTINFO, 1)?;
-    }
+    sockopt::set(&socket, libc::IPPROTO_IP, libc::IP_PKTINFO, 1)?;
     sockopt::set_freebind(&socket)?;
     socket.bind(&listen.into())?;
     Ok(socket.into())
 }
 
 /// Answers queries on a socket until the other end of `stopped` is closed. The socket stays usable for the next daemon.
-pub(crate) fn serve(
-    shared: &Shared,
-    socket: &UdpSocket,
-    address: Ipv4Addr,
-    stopped: &PipeReader,
-    jobs: &mpsc::Sender<Job>,
-) {
+pub(crate) fn serve(shared: &Shared, socket: &UdpSocket, stopped: &PipeReader, jobs: &mpsc::Sender<Job>) {
     let mut responder = Responder::new(shared.local.clone());
     while wait_for_query(socket, stopped) {
         match responder.batch.receive(socket) {
-            Ok(()) => responder.answer(shared, socket, address, jobs),
+            Ok(()) => responder.answer(shared, socket, jobs),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => {
                 // Example: the network device is down. The pause keeps a permanent error from using a whole CPU.
@@ -94,20 +86,21 @@ fn wait_for_query(socket: &UdpSocket, stopped: &PipeReader) -> bool {
 pub(crate) async fn serve_task(
     shared: Arc<Shared>,
     socket: Arc<tokio::net::UdpSocket>,
-    address: Ipv4Addr,
     jobs: mpsc::Sender<Job>,
 ) {
     loop {
+        shared.wait_for_budget().await;
+
         if socket.readable().await.is_ok() {
             shared.wait_until_identified().await;
         }
         let answered = socket.async_io(Interest::READABLE, || {
             let mut responder = lock(&shared.responder);
             responder.batch.receive(&*socket)?;
-            responder.answer(&shared, &*socket, address, &jobs);
+            responder.answer(&shared, &*socket, &jobs);
             Ok(())
         });
-        if let Err(error) = answered.await {
+        if let Err(error) = shared.charge(answered).await {
             tracing::debug!(%error, "cannot receive DNS queries in a container");
             tokio::time::sleep(PAUSE).await;
         }
@@ -139,13 +132,7 @@ impl Responder {
     }
 
     /// Answers the queries received last, or hands them over for upstream servers.
-    fn answer(
-        &mut self,
-        shared: &Shared,
-        socket: &impl AsRawFd,
-        address: Ipv4Addr,
-        jobs: &mpsc::Sender<Job>,
-    ) {
+    fn answer(&mut self, shared: &Shared, socket: &impl AsRawFd, jobs: &mpsc::Sender<Job>) {
         let Self {
             builder,
             batch,
@@ -158,14 +145,12 @@ impl Responder {
         let mut buffers = responses.iter_mut();
         let mut next_buffer = buffers.next();
         let zone = shared.zone.read();
-        let clients = shared.networks();
-        for (from, arrived, request) in batch.queries() {
+        for (from, arrival, request) in batch.queries() {
             let Some(out) = next_buffer.as_deref_mut() else {
                 break;
             };
-            let own = from.server.unwrap_or(address);
-            let client = shared.identify(clients.client(Transport::Udp, *from.client.ip(), Some(own)));
-            let verdict = shared.answer(builder, request, &zone, client, arrived, out);
+            let client = shared.identify(&arrival);
+            let verdict = shared.answer(builder, request, &zone, client, &arrival, out);
             shared.counters.count(verdict);
             if verdict == Verdict::Refused && !may_refuse(refusals) {
                 out.clear();
@@ -173,12 +158,9 @@ impl Responder {
             if verdict == Verdict::Hold {
                 let request = Request {
                     message: request.into(),
-                    from: *from.client.ip(),
-                    to: Some(own),
-                    transport: Transport::Udp,
-                    arrived,
+                    arrival,
                 };
-                match shared.held.acquire(request.from) {
+                match shared.held.acquire(arrival.source) {
                     // The queue has room for all slots.
                     Some(slot) => drop(jobs.try_send(Job::Hold(from, request, slot))),
                     None => shared.counters.count(Verdict::Refused),
@@ -219,7 +201,7 @@ impl Responder {
                 next_buffer = buffers.next();
             }
         }
-        drop((zone, clients));
+        drop(zone);
         send(socket, endpoints, responses);
     }
 }
@@ -272,7 +254,7 @@ pub async fn forward<S: AsRawFd + Send + Sync + 'static>(
                 let shared = shared.clone();
                 let socket = socket.clone();
                 waiting.spawn(async move {
-                    let (endpoints, out) = job.run(&shared).await;
+                    let (endpoints, out) = shared.charge(job.run(&shared)).await;
                     if !out.is_empty() {
                         send(&*socket, &[endpoints], &[out]);
                     }

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 use weave_names::search::SearchList;
 
 use super::cache::{Cache, Key};
+use super::client_networks::BridgeAddresses;
 use super::quota::Slot;
 use super::resolv::ResolvConf;
 use super::socket_pool::SocketPool;
@@ -116,6 +117,11 @@ impl Upstream {
     /// See [`ResolvConf::set_redirected_addresses`].
     pub(crate) fn set_redirected_addresses(&self, redirected: Vec<Ipv4Addr>) {
         lock(&self.resolv).set_redirected_addresses(redirected);
+    }
+
+    /// Sets the bridges from which no response counts, unless the server is behind them.
+    pub(crate) fn set_unchecked_bridges(&self, bridges: BridgeAddresses) {
+        *lock(&self.sockets.unchecked_bridges) = bridges;
     }
 
     /// Returns the current servers in the order of the file. Clears the cache if they have changed.

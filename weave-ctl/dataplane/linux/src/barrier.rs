@@ -6,7 +6,8 @@
 //! there to judge it.
 //!
 //! The rules that judge a frame also remove its mark. A third table drops what still has one, so the host stays closed if
-//! only one address family is flushed.
+//! `ip` or `ip6` is flushed. That table may be flushed too, so the marking also gives the packet a multicast source, which the
+//! kernel refuses, and only the third table puts the real one back.
 //!
 //! The filter is classic BPF, so it also works where the system call `bpf` is forbidden.
 
@@ -23,13 +24,13 @@ use super::filter::ingress_filter;
 use super::firewall::managed::Tables;
 use super::firewall::nft;
 use super::gateway::{self, Bridges, Use};
-use super::{NetError, Netlink};
+use super::{NetError, Netlink, bridge, migration, openvswitch, plugin_pair};
 use crate::TcDirection;
 
 /// Priority of the filter: before those with weave's BPF programs.
 const PRIORITY: u16 = 0x7760;
 const VLAN_ID_MASK: i32 = 0xfff;
-/// `BPF_MAXINSNS`, which is enough for about 90 dual-stack subnets.
+/// `BPF_MAXINSNS`, which is enough for more than 100 dual-stack subnets.
 const MAX_INSTRUCTIONS: usize = 4096;
 
 /// Mark for a frame that has no other. The first IP hook removes it.
@@ -37,6 +38,11 @@ pub(crate) const MARK: u32 = 0x4000_0040;
 /// Source address that stands in for [`MARK`] on a frame that already has a mark. Nobody can forge it, because a bridge
 /// drops frames whose source has the group bit.
 pub(crate) const GROUP_SOURCE: &str = "01:00:00:00:00:00";
+/// Bytes of a frame in the notation of nftables: the first and the last of the Ethernet source, and the first of the IP source.
+const GROUP_BYTE: &str = "@ll,48,8";
+const STASH: &str = "@ll,88,8";
+const IPV4_FIRST_BYTE: &str = "@nh,96,8";
+const IPV6_FIRST_BYTE: &str = "@nh,64,8";
 const ETHERNET_SOURCE: i32 = 6;
 const GROUP_BIT: i32 = 0x0100_0000;
 /// Family and name of the nftables table that sets [`MARK`].
@@ -79,24 +85,45 @@ fn sources(bridges: &Bridges, exposed: &[Exposed]) -> Vec<(IpNetwork, Verdict)> 
     sources
 }
 
+/// Whether a marked packet depends on the backstop table for its source address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SourceHiding {
+    On,
+    /// For nftables before 0.9.7, which lacks the hook `inet ingress`.
+    Off,
+}
+
 /// Returns the script that replaces the rules which mark frames for the filter; `None` if no rules are needed. It fails on a
 /// kernel without the bridge family of nftables.
 #[must_use]
-pub fn marking_script(bridges: &Bridges, exposed: &[Exposed]) -> Option<String> {
+pub fn marking_script(bridges: &Bridges, exposed: &[Exposed], hiding: SourceHiding) -> Option<String> {
     if exposed.is_empty() {
         return None;
     }
+
     let (family, table) = MARKING_TABLE;
-    let mut script = backstop_script(&bridges.weave) + &nft::delete_table(family, table);
+    let mut script = backstop_script(&bridges.weave, hiding) + &nft::delete_table(family, table);
+    let hide = match hiding {
+        SourceHiding::On => hiding_rules(),
+        SourceHiding::Off => String::new(),
+    };
+
     // Another program's mark may select a route, so it has to stay.
     let _ = writeln!(
         script,
-        "table {family} {table} {{\nchain vouch {{\n\
-         meta mark & {:#x} == 0 meta mark set {MARK:#x} accept\n\
-         ether saddr set {GROUP_SOURCE}\n}}\n\
-         chain input {{\ntype filter hook input priority 300; policy accept;",
-        !DECRYPTED_MARK
+        "table {family} {table} {{
+            chain hide {{
+                {hide}
+            }}
+            chain vouch {{
+                meta mark & {foreign_marks:#x} == 0 meta mark set {MARK:#x} goto hide
+                ether saddr set {GROUP_SOURCE} goto hide
+            }}
+            chain input {{
+                type filter hook input priority 300; policy accept;",
+        foreign_marks = !DECRYPTED_MARK
     );
+
     // Not every kernel can match the name of the bridge here.
     for (network, verdict) in sources(bridges, exposed) {
         let ip = nft::family(network.is_ipv6());
@@ -106,20 +133,69 @@ pub fn marking_script(bridges: &Bridges, exposed: &[Exposed]) -> Option<String> 
             let _ = writeln!(script, "{ip} saddr {network} goto vouch");
         }
     }
+
     Some(script + "}\n}\n")
 }
 
-fn backstop_script(bridge: &str) -> String {
+/// Returns the rules that move the first byte of the source address to [`STASH`], and put that of a multicast address in its place.
+fn hiding_rules() -> String {
+    // The chain also sees other bridges, where nothing would restore the address. So it goes by the names of weave's ports.
+    let ports = [
+        bridge::HOST_END,
+        plugin_pair::HOST_END,
+        bridge::TAP,
+        bridge::VXLAN_PREFIX,
+        migration::CAPTURE,
+        openvswitch::devices::DATAPATH,
+    ];
+    let other_port = ports.map(|prefix| format!("iifname != \"{prefix}*\"")).join(" ");
+
+    format!(
+        "{other_port} accept
+        ether type ip {STASH} set {IPV4_FIRST_BYTE} {IPV4_FIRST_BYTE} set 0xe0
+        ether type ip6 {STASH} set {IPV6_FIRST_BYTE} {IPV6_FIRST_BYTE} set 0xff"
+    )
+}
+
+/// Returns the chains that undo [`hiding_rules`], before the kernel or any other table looks at the address.
+fn revealing_chains(bridge: &str) -> String {
+    format!(
+        "chain reveal {{
+            meta protocol ip {IPV4_FIRST_BYTE} == 0xe0 {IPV4_FIRST_BYTE} set {STASH}
+            meta protocol ip6 {IPV6_FIRST_BYTE} == 0xff {IPV6_FIRST_BYTE} set {STASH}
+        }}
+        chain ingress {{
+            type filter hook ingress device \"{bridge}\" priority {UNMARKING_PRIORITY}; policy accept;
+            meta mark {MARK:#x} goto reveal
+            {GROUP_BYTE} == 1 jump reveal
+            {GROUP_BYTE} == 1 {STASH} set 0
+        }}
+        "
+    )
+}
+
+fn backstop_script(bridge: &str, hiding: SourceHiding) -> String {
     let (family, table) = BACKSTOP_TABLE;
     let priority = UNMARKING_PRIORITY + 1;
-    let chain = |hook| {
-        format!(
-            "chain {hook} {{\ntype filter hook {hook} priority {priority}; policy accept;\n\
-             iifname != \"{bridge}\" accept\nmeta mark {MARK:#x} drop\nether saddr {GROUP_SOURCE} drop\n}}\n"
-        )
+
+    let mut chains = match hiding {
+        SourceHiding::On => revealing_chains(bridge),
+        SourceHiding::Off => String::new(),
     };
+
+    for hook in ["input", "forward"] {
+        let _ = writeln!(
+            chains,
+            "chain {hook} {{
+                type filter hook {hook} priority {priority}; policy accept;
+                iifname != \"{bridge}\" accept
+                meta mark {MARK:#x} drop
+                ether saddr {GROUP_SOURCE} drop
+            }}"
+        );
+    }
+
     let delete = nft::delete_table(family, table);
-    let chains = ["input", "forward"].map(chain).concat();
     format!("{delete}table {family} {table} {{\n{chains}}}\n")
 }
 
@@ -177,25 +253,27 @@ pub async fn remove(nl: &Netlink, bridge: &str) -> Result<(), NetError> {
 }
 
 impl Verdict {
+    /// Returns the program for a frame without a mark.
     fn program(self) -> Program {
-        let pass = statement(BPF_RET, TC_ACT_UNSPEC);
-        let drop = statement(BPF_RET, TC_ACT_SHOT);
         match self {
-            Self::Pass => vec![pass],
-            Self::Drop => vec![drop],
-            Self::PassIfMarked => [
-                if_equal(
-                    SKF_AD_OFF + SKF_AD_MARK,
-                    !0,
-                    MARK.cast_signed(),
-                    vec![pass.clone()],
-                ),
-                if_equal(ETHERNET_SOURCE, GROUP_BIT, GROUP_BIT, vec![pass]),
-                vec![drop],
-            ]
-            .concat(),
+            Self::Pass => vec![statement(BPF_RET, TC_ACT_UNSPEC)],
+            Self::PassIfMarked | Self::Drop => vec![statement(BPF_RET, TC_ACT_SHOT)],
         }
     }
+}
+
+/// Returns a program that passes marked frames. Their source addresses are hidden, and have been checked by the marking.
+fn pass_if_marked() -> Program {
+    [
+        if_equal(
+            SKF_AD_OFF + SKF_AD_MARK,
+            !0,
+            MARK.cast_signed(),
+            Verdict::Pass.program(),
+        ),
+        if_equal(ETHERNET_SOURCE, GROUP_BIT, GROUP_BIT, Verdict::Pass.program()),
+    ]
+    .concat()
 }
 
 /// Returns the program for one IP family, in which the bridge has these addresses.
@@ -206,7 +284,7 @@ fn family_program(bridges: &Bridges, exposed: &[Exposed], marking: Marking) -> P
     if marking == Marking::Unsupported {
         return Verdict::Pass.program();
     }
-    let mut program = Vec::new();
+    let mut program = pass_if_marked();
     for (network, verdict) in sources(bridges, exposed) {
         if network.is_ipv6() == first.cidr.is_ipv6() {
             program.extend(if_source(network, verdict.program()));

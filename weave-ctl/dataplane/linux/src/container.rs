@@ -104,18 +104,6 @@ pub fn resolve(text: &str) -> Option<Result<Container, NetError>> {
     text.strip_prefix("pid:").map(from_pid)
 }
 
-/// Returns whether `CAP_NET_RAW` is in the bounding set of a process; `false` if that has ended.
-#[must_use]
-pub fn may_use_raw_sockets(pid: u32) -> bool {
-    /// From capabilities(7).
-    const CAP_NET_RAW: u32 = 13;
-
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let set = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
-    let set = set.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
-    set.is_some_and(|set| (set >> CAP_NET_RAW) & 1 != 0)
-}
-
 /// Resolves the container `id` of a container engine by the process ID of its main process.
 ///
 /// # Errors

@@ -5,6 +5,8 @@
 //! port flag `isolated` would not separate it from containers that are not on weave, and with `br_netfilter` would
 //! cut it off from its own published ports.
 //!
+//! A third filter, which the daemon keeps up to date, limits its sources to those that it may use on weave ([`limit_sources`]).
+//!
 //! A port whose filters the kernel refuses is set down, which the container cannot undo.
 
 use std::net::Ipv6Addr;
@@ -22,6 +24,9 @@ use super::{Mac, NetError, Netlink, Netns, TcDirection};
 /// Name of the bridge, and of its Docker network.
 pub const NAME: &str = "docker_gwbridge";
 const PRIORITY: u16 = 0x7760;
+const SOURCES_PRIORITY: u16 = 0x775f;
+/// Maximum number of networks in the filter for sources. A program has room for 4,096 instructions.
+const MAX_SOURCES: usize = 200;
 const ACTION: &str = "filter a port of docker_gwbridge (needs the kernel module cls_bpf)";
 
 /// Offsets in an Ethernet frame, in bytes.
@@ -155,6 +160,41 @@ impl Port {
     }
 }
 
+/// Drops the IP packets that a container sends through its port, unless their source is in one of the `allowed` networks. `None`
+/// allows all sources. Of more than 200 networks, the last are ignored.
+///
+/// # Errors
+/// If the port is gone, or the kernel lacks `cls_bpf`.
+pub async fn limit_sources(
+    host: &Netlink,
+    port: &Link,
+    allowed: Option<&[IpNetwork]>,
+) -> Result<(), NetError> {
+    let program = allowed.map_or_else(pass, from_sources);
+    let filter = classic_bpf::filter(port, TcDirection::Ingress, SOURCES_PRIORITY, &program);
+
+    host.add_clsact(ACTION, port).await?;
+    host.replace(ACTION, filter).await
+}
+
+/// Returns a program that passes other protocols. The port's first filter drops all of them but ARP.
+fn from_sources(allowed: &[IpNetwork]) -> Program {
+    let mut ipv4 = Program::new();
+    let mut ipv6 = Program::new();
+
+    for network in allowed.iter().take(MAX_SOURCES) {
+        let program = if network.is_ipv4() { &mut ipv4 } else { &mut ipv6 };
+        program.extend(if_source(*network, pass()));
+    }
+
+    [
+        if_type(libc::ETH_P_IP, [ipv4, discard()].concat()),
+        if_type(libc::ETH_P_IPV6, [ipv6, discard()].concat()),
+        pass(),
+    ]
+    .concat()
+}
+
 fn pass() -> Program {
     vec![statement(BPF_RET, TC_ACT_UNSPEC)]
 }
@@ -170,7 +210,7 @@ fn if_type(ether_type: i32, body: Program) -> Program {
 fn from_container(bridge: Mac, mac: Mac, addresses: &[IpNetwork]) -> Program {
     let mut allowed = Program::new();
     for address in addresses {
-        // A router may use sources outside the subnet, as on any bridge of Docker.
+        // Sources outside the subnet are left to `limit_sources`.
         let by_source = [
             if_source(address.ip().into(), pass()),
             if_source(*address, discard()),

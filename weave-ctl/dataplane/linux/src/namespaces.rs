@@ -117,7 +117,8 @@ fn runtime_id(pid: &str) -> Option<String> {
 
 /// Returns whether a process belongs to the container with this full ID. A process ID from another PID namespace or
 /// another host belongs to a different process here.
-pub(super) fn belongs_to(pid: u32, id: &str) -> bool {
+#[must_use]
+pub fn belongs_to(pid: u32, id: &str) -> bool {
     runtime_id(&live_thread(pid)).is_some_and(|found| found == id)
 }
 

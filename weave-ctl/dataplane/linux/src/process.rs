@@ -4,3 +4,4 @@ pub mod exiting;
 pub mod helper;
 pub mod kill;
 pub mod lock;
+pub mod stderr;

@@ -1,53 +1,84 @@
 //! Addresses for WeaveDNS: its listen addresses, the networks of its clients, and the IPv6 addresses of containers.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weave_dns_server::client_networks::{ClientSubnet, HostAddresses};
 use weave_dns_server::server::Handle;
-use weave_linux::link::container_bridges;
-use weave_linux::{NetError, Netlink, bridge, ps, underlay};
+use weave_linux::link::{Link, container_bridges};
+use weave_linux::{NetError, Netlink, ps, underlay};
 use weave_node::Input;
-use weave_types::address::Cidr;
+use weave_types::address::IpNetwork;
 
 use crate::Config;
 use crate::handle::Shared;
 
-/// Tells the server where containers can reach it: at the address of Docker's bridge, and at addresses of the weave
-/// bridge (`weave expose`).
-pub(crate) async fn update_addresses(server: &Handle, config: &Config, nl: &Netlink) -> Result<(), NetError> {
-    let docker = match nl.find_link(&config.options.docker_bridge).await? {
-        Some(link) if config.uses_docker => nl.addresses(link.index).await?,
-        _ => Vec::new(),
-    };
-    let docker = docker.first().map(|cidr| cidr.addr.into());
-    let exposed = match bridge::exposed(nl, &config.options.weave_bridge).await {
-        // The bridge was deleted; its addresses return with it.
-        Err(NetError::NotAttached) => Vec::new(),
-        exposed => exposed?.1,
-    };
-    let mut containers = Vec::new();
-    for bridge in container_bridges(&nl.links().await?, &config.options.docker_bridge) {
-        containers.extend(nl.addresses(bridge.index).await?);
+/// Tells the server where containers can reach it, and which subnets they are in.
+pub(crate) async fn update_addresses(server: &Handle, config: &Config, nl: &Netlink) {
+    match host_addresses(config, nl).await {
+        Ok(addresses) => server.set_addresses(addresses).await,
+        Err(error) => tracing::warn!(%error, "cannot update the listen addresses of WeaveDNS"),
     }
-    containers.extend(config.range);
-    // Any address of the host may be the source of its own queries: Docker's masquerading rule replaces the address of
-    // its bridge by another one, even on the loopback interface. No other machine gains from forging such an address,
-    // because the response does not leave the host.
-    let own = underlay::addresses(nl).await?.into_iter();
-    let own = own.filter_map(|(_, address)| match address {
-        IpAddr::V4(address) => Some((address, Ipv4Addr::BROADCAST)),
-        IpAddr::V6(_) => None,
-    });
-    let clients = subnets(&containers).into_iter().chain(own).collect();
-    server.set_addresses(docker, subnets(&exposed), clients).await;
-    Ok(())
 }
 
-/// Converts addresses with prefix lengths to addresses with netmasks.
-fn subnets(cidrs: &[Cidr]) -> Vec<(Ipv4Addr, Ipv4Addr)> {
-    let subnet = |cidr: &Cidr| (cidr.addr.into(), cidr.netmask().into());
-    cidrs.iter().map(subnet).collect()
+/// Returns whether a device is the gateway of a named network, and the server doesn't answer queries from it yet.
+pub(crate) fn is_new_gateway(server: &Handle, link: &Link) -> bool {
+    if !link.is_gateway {
+        return false;
+    }
+
+    let known = server.host_addresses().clients;
+    known.iter().all(|client| client.interface != link.index)
+}
+
+async fn host_addresses(config: &Config, nl: &Netlink) -> Result<HostAddresses, NetError> {
+    let options = &config.options;
+    let mut addresses = HostAddresses::default();
+
+    let links = nl.links().await?;
+    for bridge in container_bridges(&links, &options.docker_bridge) {
+        if !bridge.is_gateway && bridge.name != options.weave_bridge {
+            addresses.unchecked_bridges.entry(bridge.index).or_default();
+        }
+    }
+
+    for (index, address) in underlay::addresses(nl).await? {
+        if let Some(of_bridge) = addresses.unchecked_bridges.get_mut(&index) {
+            of_bridge.insert(address);
+        }
+
+        if let IpAddr::V4(address) = address {
+            addresses.own.insert(address);
+        }
+    }
+
+    let is_for_clients = |link: &&Link| {
+        link.is_gateway || [&options.docker_bridge, &options.weave_bridge].contains(&&link.name)
+    };
+
+    for bridge in links.iter().filter(is_for_clients) {
+        let mut subnets = nl.addresses(bridge.index).await?;
+
+        if bridge.name == options.weave_bridge {
+            addresses.exposed = subnets.iter().copied().map(IpNetwork::from).collect();
+        }
+
+        if bridge.name != options.docker_bridge {
+            subnets.extend(config.range);
+        } else if config.uses_docker {
+            addresses.docker = subnets.first().map(|own| own.addr.into());
+        }
+
+        addresses
+            .clients
+            .extend(subnets.into_iter().map(|subnet| ClientSubnet {
+                subnet: subnet.into(),
+                interface: bridge.index,
+            }));
+    }
+
+    Ok(addresses)
 }
 
 /// Keeps the AAAA records of this host's names true: looks which IPv6 addresses containers have after each change of the

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, watch};
 use weave_api_types::service::HostAddress;
-use weave_linux::barrier::Marking;
+use weave_linux::barrier::{Marking, SourceHiding};
 use weave_linux::expose::{self, Exposed, Masquerade};
 use weave_linux::firewall::managed::ManagedTable;
 use weave_linux::gateway::{self, Bridges, Use};
@@ -337,6 +337,9 @@ impl Exposure {
         let name = &self.bridges.weave;
         let is_supported = self.support.lock().await.filter == Some(true);
         if is_supported && matches!(barrier::exists(&self.nl, name).await, Ok(false)) {
+            // A new bridge also lacks the chain of nftables that was bound to the old one.
+            self.has_failed.fetch_or(!list.is_empty(), Ordering::Relaxed);
+
             let restored = self.apply_barrier(list).await;
             repairs.add("rules", format!("{name} had lost its filter"), restored);
         }
@@ -370,17 +373,27 @@ impl Exposure {
         *self.rules.lock().await = listed;
         written?;
 
-        let mut table = self.marking.lock().await;
-        table.invalidate();
-        let installed = table
-            .set(ns, barrier::marking_script(&self.bridges, addresses))
-            .await
-            .map(drop);
+        let installed = self.apply_marking(addresses).await;
         if addresses.is_empty() {
             // Removing a table shows nothing about the kernel.
             return installed;
         }
         tolerate_unsupported(&mut self.support.lock().await.marking, installed)
+    }
+
+    async fn apply_marking(&self, addresses: &[Exposed]) -> Result<(), NetError> {
+        let ns = self.nl.ns();
+        let mut table = self.marking.lock().await;
+        table.invalidate();
+
+        let script = barrier::marking_script(&self.bridges, addresses, SourceHiding::On);
+        let Err(error) = table.set(ns, script).await else {
+            return Ok(());
+        };
+
+        tracing::warn!(%error, "a flush of only some families of nftables may open this host to the weave network");
+        let script = barrier::marking_script(&self.bridges, addresses, SourceHiding::Off);
+        table.set(ns, script).await.map(drop)
     }
 
     /// Returns whether the latest installation of the rules has failed.

@@ -33,6 +33,8 @@ pub struct HostHandle(pub(crate) Arc<Shared>);
 /// State shared by all tasks of the host. Each field is constant or guards its own state.
 pub(crate) struct Shared {
     pub(crate) config: Config,
+    /// Whether BPF programs check the frames at the ports of containers.
+    pub(crate) has_port_programs: bool,
     pub(crate) nl: Netlink,
     pub(crate) node: NodeHandle,
     pub(crate) repairs: RepairLog,
@@ -75,6 +77,12 @@ impl HostHandle {
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.0.config
+    }
+
+    /// Returns whether the host can show a substitute in place of a container's MAC address, even without named networks.
+    #[must_use]
+    pub fn can_substitute_macs(&self) -> bool {
+        self.0.has_port_programs
     }
 
     /// Returns a netlink socket in the host's network namespace.

@@ -1,10 +1,13 @@
 //! Finds the [secondary ports](weave_linux::secondary) of attached containers, counts their flows, and tells the node and the
-//! firewall of them.
+//! firewall of them. A container is the same sender on all its interfaces: WeaveDNS learns whose each address is, and on
+//! `docker_gwbridge` the container may use only the sources that it may use on weave.
 
-use std::collections::BTreeSet;
+mod owners;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weave_linux::NetError;
+use weave_dns_server::server::Handle;
 use weave_linux::bridge::is_port;
 use weave_linux::identity::Identity;
 use weave_linux::link::Link;
@@ -12,12 +15,15 @@ use weave_linux::marks::Mark;
 use weave_linux::named_bridge::veth;
 use weave_linux::omissions::Function;
 use weave_linux::secondary::{self, End, Interface};
+use weave_linux::{NetError, gwbridge};
 use weave_node::Input;
-use weave_node::policy::{Interfaces, OtherInterfaces, PolicyInput};
+use weave_node::policy::{FreeSources, Interfaces, OtherInterfaces, PolicyInput};
 use weave_overlay::fastdp::attach;
 use weave_policy::world::Secondary;
 use weave_types::Now;
+use weave_types::address::IpNetwork;
 
+use self::owners::Owners;
 use crate::handle::Shared;
 use crate::overlays::Overlays;
 
@@ -28,6 +34,11 @@ const MAX_LIST_INTERVAL: Duration = Duration::from_secs(60);
 const FLOW_COUNTS: Function = Function {
     effect: "'weave flows' misses the traffic on an interface that weave has not made",
     advice: "weave restart",
+};
+
+const SOURCE_CHECK: Function = Function {
+    effect: "source addresses on docker_gwbridge are not checked",
+    advice: "fix the error above; the daemon keeps trying",
 };
 
 /// Interface that a runtime has made for a container, but not yet moved into it.
@@ -46,6 +57,11 @@ pub(crate) struct SecondaryPorts {
     /// Interfaces as last reported to the node.
     told: OtherInterfaces,
     next_listing: Now,
+    dns: Option<Handle>,
+    /// Parts of the containers' further networks that are not in use; `None` until the node has told them.
+    free: Option<FreeSources>,
+    /// Sources that the filter of each port on `docker_gwbridge` allows, by interface index; `None` for all.
+    allowed: BTreeMap<u32, Option<Vec<IpNetwork>>>,
 }
 
 /// Treats the end of a container, or of one of its interfaces, as success.
@@ -58,6 +74,19 @@ fn unless_gone(result: Result<(), NetError>) -> Result<(), NetError> {
 }
 
 impl SecondaryPorts {
+    pub(crate) fn new(dns: Option<Handle>) -> Self {
+        Self {
+            dns,
+            ..Self::default()
+        }
+    }
+
+    /// Sets the additional source addresses of containers.
+    pub(crate) async fn set_free_sources(&mut self, host: &Shared, free: FreeSources) {
+        self.free = Some(free);
+        self.tell(host).await;
+    }
+
     /// Adopts the interfaces of the container behind a weave port, and those that it is about to get.
     pub(crate) async fn admit(
         &mut self,
@@ -263,7 +292,51 @@ impl SecondaryPorts {
         Ok(secondary)
     }
 
+    /// Gives each port the identity of its container's weave ports.
+    async fn apply_owners(&mut self, host: &Shared) -> Result<(), NetError> {
+        self.allowed
+            .retain(|ifindex, _| self.found.ports.contains_key(ifindex));
+
+        let links = if self.found.ports.is_empty() {
+            Vec::new()
+        } else {
+            host.nl.links().await?
+        };
+        let owners = Owners::new(&links, &self.found);
+
+        if let Some(dns) = &self.dns {
+            dns.set_secondary_clients(owners.dns_clients());
+        }
+
+        for port in owners.on_gateway_bridge() {
+            let wanted = match &self.free {
+                _ if host.config.options.no_spoof_check => None,
+                Some(free) => port.allowed_sources(free),
+                // A router keeps the filter of the previous daemon until then.
+                None if port.has_further_sources() => continue,
+                None => port.allowed_sources(&FreeSources::new()),
+            };
+
+            if self.allowed.get(&port.link.index) != Some(&wanted) {
+                let limited =
+                    unless_gone(gwbridge::limit_sources(&host.nl, port.link, wanted.as_deref()).await);
+
+                if limited.is_ok() {
+                    self.allowed.insert(port.link.index, wanted);
+                }
+                SOURCE_CHECK.record_at(port.link.index, limited);
+            }
+        }
+
+        Ok(())
+    }
+
     async fn tell(&mut self, host: &Shared) {
+        if let Err(error) = self.apply_owners(host).await {
+            // The next reconciliation tries again.
+            tracing::warn!(%error, "cannot find the owners of the other interfaces of containers");
+        }
+
         let bridges = |all: &OtherInterfaces| {
             let ports = all.ports.iter();
             Vec::from_iter(ports.map(|(ifindex, (_, port))| (*ifindex, port.bridge.clone())))

@@ -179,6 +179,7 @@ impl Guarded {
         let (sender, commands) = mpsc::unbounded_channel();
         let exposure = Exposure::restore(nl, node, &config, &traffic_rules, store, exposed).await?;
         let shared = Shared {
+            has_port_programs: overlays.programs().is_some(),
             exposure,
             firewall: Firewall::new(self.port_rules.clone(), traffic_rules),
             policy: Kernel::new(&config),

@@ -147,7 +147,7 @@ impl Worker {
             overlays,
             devices: Devices::new(mtu),
             ports,
-            secondary: SecondaryPorts::default(),
+            secondary: SecondaryPorts::new(dns.clone()),
             gateways: Gateways::default(),
             virtual_servers: Vec::new(),
             routes: Routes::default(),
@@ -239,8 +239,9 @@ impl Worker {
                 return tables.map_or(Ok(()), |tables| self.overlays.set_tables(tables));
             }
             Command::Policy(PolicyOutput::Sources(free)) => {
+                self.secondary.set_free_sources(host, free.clone()).await;
                 self.ports
-                    .set_free_sources(&host.config, &mut self.overlays, free)
+                    .set_free_sources(&host.config, &mut self.overlays, free);
             }
             Command::Policy(output) => {
                 // The filters find the maps of the fast path by their pins.
@@ -405,6 +406,12 @@ impl Worker {
                 .on_change(&self.host, &mut self.overlays, link)
                 .await;
             self.record_failure(adopted.map_err(Into::into));
+
+            if let Some(dns) = &self.dns
+                && crate::dns::is_new_gateway(dns, link)
+            {
+                crate::dns::update_addresses(dns, &self.host.config, &self.host.nl).await;
+            }
         }
         let host = &self.host;
         let overlays = &mut self.overlays;
@@ -465,10 +472,8 @@ impl Worker {
     /// Tells the node and the DNS server the addresses of this host.
     async fn on_addresses(&mut self) {
         let Shared { config, nl, node, .. } = &*self.host;
-        if let Some(dns) = &self.dns
-            && let Err(error) = crate::dns::update_addresses(dns, config, nl).await
-        {
-            tracing::warn!(%error, "cannot update the listen addresses of WeaveDNS");
+        if let Some(dns) = &self.dns {
+            crate::dns::update_addresses(dns, config, nl).await;
         }
         let all = match underlay::addresses(nl).await {
             Ok(all) => all,

@@ -193,8 +193,15 @@ pub enum Notice {
     Lost(String),
     /// A running Docker container cannot be attached.
     NotAttached(String),
-    /// The container with this name has the label `weave.egress`, but does not start on weave.
-    LabelIgnored(String),
+    /// The container with this name has the label `weave.egress`, but is on no weave network.
+    SandboxCutOff(String),
+    /// A container with the label `weave.egress` was stopped, because weave cannot confine it.
+    #[serde(rename_all = "PascalCase")]
+    SandboxStopped {
+        name: String,
+        /// The obstacle, and what to change.
+        advice: String,
+    },
     /// The container with this name has had rules, and has lost its last weave interface.
     CutOff(String),
     /// The container with this name is on one of Docker's weave networks, but has no interface there.
@@ -211,8 +218,6 @@ pub enum Notice {
         /// What the user can do.
         advice: String,
     },
-    /// The sandbox with this name has the capability `NET_RAW`.
-    RawSockets(String),
     /// Docker's network `weave` is missing, or not as the options say.
     DockerNetwork(String),
     /// Another network of Docker has to be created anew.

@@ -1,7 +1,8 @@
 //! IPv4 addresses as numbers, half-open address ranges, and CIDRs (control.md 1.2).
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 pub use ipnetwork::{IpNetwork, Ipv6Network};
@@ -227,6 +228,40 @@ pub fn network(text: &str) -> Option<IpNetwork> {
     let digits = (1..=3).contains(&length.len()) && length.bytes().all(|b| b.is_ascii_digit());
     let length = digits.then(|| length.parse().ok())??;
     IpNetwork::new(address.parse().ok()?, length).ok()
+}
+
+/// Returns the fewest networks that cover exactly a range, whose ends are of one family.
+#[must_use]
+pub fn networks_in(range: &RangeInclusive<IpAddr>) -> Vec<IpNetwork> {
+    let (mut first, last, width) = match (*range.start(), *range.end()) {
+        (IpAddr::V4(first), IpAddr::V4(last)) => {
+            (first.to_bits().into(), last.to_bits().into(), Ipv4Addr::BITS)
+        }
+        (IpAddr::V6(first), IpAddr::V6(last)) => (first.to_bits(), last.to_bits(), Ipv6Addr::BITS),
+        _ => return Vec::new(),
+    };
+    let mut networks = Vec::new();
+
+    while first <= last {
+        let fitting = (last - first).checked_add(1).map_or(u128::BITS, u128::ilog2);
+        let host_bits = first.trailing_zeros().min(fitting);
+
+        let address = match u32::try_from(first) {
+            Ok(bits) if range.start().is_ipv4() => IpAddr::V4(bits.into()),
+            _ => IpAddr::V6(first.into()),
+        };
+        networks.extend(IpNetwork::new(address, (width - host_bits) as u8));
+
+        match 1_u128
+            .checked_shl(host_bits)
+            .and_then(|size| first.checked_add(size))
+        {
+            Some(next) => first = next,
+            None => break,
+        }
+    }
+
+    networks
 }
 
 #[cfg(test)]

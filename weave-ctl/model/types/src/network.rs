@@ -31,6 +31,11 @@ pub const UNICAST: Range = Range {
 /// Maximum length of a name, in bytes.
 const MAX_NAME: usize = 128;
 
+/// Addresses that mean something else on each link, such as a cloud's metadata service (RFC 3927).
+const LINK_LOCAL: Cidr = Cidr {
+    addr: Ipv4Addr::new(169, 254, 0, 0).to_bits(),
+    prefix_len: 16,
+};
 /// Pool of a range that has no room for one.
 const EXTERNAL_POOL: Cidr = Cidr {
     addr: Ipv4Addr::new(10, 48, 0, 0).to_bits(),
@@ -323,9 +328,12 @@ impl Networks {
     #[must_use]
     pub fn admits(&self, subnet: Cidr) -> bool {
         let covers_pool = self.pool.is_some_and(|pool| subnet.includes(pool));
-        let is_usable =
-            || subnet.prefix_len >= 8 && subnet.addr < UNICAST.end && usable::subnet(subnet.into()).is_ok();
-        self.is_in_pool(subnet) || self.is_external(subnet) && !covers_pool && is_usable()
+        let is_usable = subnet.prefix_len >= 8
+            && subnet.addr < UNICAST.end
+            && !subnet.overlaps(LINK_LOCAL)
+            && usable::subnet(subnet.into()).is_ok();
+
+        self.is_in_pool(subnet) || (self.is_external(subnet) && !covers_pool && is_usable)
     }
 
     /// Returns the [`pool`] of this host.

@@ -117,7 +117,6 @@ pub enum Code {
     ProgramDetached,
     Quarantined,
     QuotaReached,
-    RawSockets,
     Relayed,
     Restarted,
     Restarting,

@@ -129,11 +129,15 @@ fn noticed(notice: &Notice) -> Finding {
         Notice::NotAttached(text) => Finding::problem(Code::ContainerNotAttached, text)
             .why("the container runs without its interface, its names or its labels")
             .run("fix the error above; the daemon keeps trying"),
-        Notice::LabelIgnored(name) => Finding::problem(Code::ContainerNotAttached, format!("the label weave.egress of {name} has no effect when the container starts"))
-            .why("weave restricts only attached containers, so after each start this one can connect to anything until it is attached")
-            .run("create it again with --net=weave"),
+        Notice::SandboxCutOff(name) => Finding::problem(Code::ContainerNotAttached, format!("{name} is cut off on all its networks"))
+            .why("it has the label weave.egress, which weave can apply only on its own networks")
+            .run("create it again with --net=weave, or in Compose on a network from 'weave compose setup'")
+            .run(format!("or, for this run: docker network connect weave {name}")),
+        Notice::SandboxStopped { name, advice } => Finding::problem(Code::ContainerNotAttached, format!("weave has stopped {name}"))
+            .why("it would get around its rules")
+            .run(advice),
         Notice::CutOff(name) => Finding::warning(Code::ContainerNotAttached, format!("{name} is cut off on all its networks"))
-            .why("it has left its last weave network, which does not end a sandbox or a network policy")
+            .why("it has left its last weave network, which does not end a network policy")
             .run(format!("to apply its rules again: docker network connect weave {name}"))
             .run(format!("to end them: weave detach {name}")),
         Notice::InterfaceLost(name) => Finding::problem(Code::ContainerNotAttached, format!("{name} has lost its interface on a weave network"))
@@ -141,9 +145,6 @@ fn noticed(notice: &Notice) -> Finding {
             .run(format!("docker restart {name}")),
         Notice::Degraded { containers, effect, reason, advice } => Finding::warning(Code::ContainerDegraded, format!("for {}, {effect}: {reason}", list(containers)))
             .run(advice),
-        Notice::RawSockets(name) => Finding::note(Code::RawSockets, format!("the sandbox {name} has the capability NET_RAW"))
-            .why("with raw sockets it can signal to its neighbours, and send packets through an interface that Docker has just added")
-            .run("create it again with --cap-drop=NET_RAW"),
         Notice::PeerDropped(text) => Finding::warning(Code::PeerDropped, text)
             .why("only other hosts may use weave's ports, and that interface seems to lead to containers or virtual machines")
             .run("if the sender is a peer behind a VPN or another link to other hosts: weave connect ADDRESS, on this host")

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use http_body_util::BodyExt;
+use memchr::memmem;
 use serde::Deserialize;
 use tokio::sync::Notify;
 use weave_containers::{ContainerChange, ContainerId};
@@ -30,8 +31,8 @@ const ACTIONS: [&str; 11] = [
 ];
 /// Drivers of Docker's own networks.
 const BUILT_IN: [&str; 3] = ["bridge", "host", "null"];
-/// Maximum size of an event, in bytes. Events carry the container's labels.
-const MAX_EVENT: usize = 4 << 20;
+/// Number of bytes of an event that are read. Events carry the container's labels, whose size its image chooses.
+const MAX_EVENT: usize = 256 << 10;
 pub(crate) const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(20);
 
@@ -146,15 +147,14 @@ async fn follow_once<F: Future<Output = ()>>(
         is_first: first,
     })
     .await;
-    let mut buffer = Vec::new();
+    let mut line = Vec::new();
     loop {
         let data = match body.frame().await {
             None => return lost("it has closed the connection".to_owned()),
             Some(Err(error)) => return lost(error.to_string()),
             Some(Ok(frame)) => frame.into_data().unwrap_or_default(),
         };
-        buffer.extend_from_slice(&data);
-        match take_events(&mut buffer) {
+        match read_events(&mut line, &data) {
             Ok(events) => {
                 for event in events {
                     handle(event).await;
@@ -162,26 +162,34 @@ async fn follow_once<F: Future<Output = ()>>(
             }
             Err(error) => return lost(format!("invalid event: {error}")),
         }
-        if buffer.len() > MAX_EVENT {
-            return lost(format!("an event longer than {MAX_EVENT} bytes"));
-        }
     }
 }
 
-/// Takes the complete events out of the buffer. Events are JSON objects without separators.
-fn take_events(buffer: &mut Vec<u8>) -> Result<Vec<EngineEvent>, serde_json::Error> {
-    let mut stream = serde_json::Deserializer::from_slice(buffer).into_iter::<RawEvent>();
+/// Returns the events that `data` completes. Each is one line of JSON, and `line` keeps the beginning of the next.
+fn read_events(line: &mut Vec<u8>, data: &[u8]) -> Result<Vec<EngineEvent>, serde_json::Error> {
     let mut events = Vec::new();
-    for event in &mut stream {
-        match event {
-            Ok(event) => events.extend(convert(event)),
-            Err(error) if error.is_eof() => break,
-            Err(error) => return Err(error),
+
+    for piece in data.split_inclusive(|byte| *byte == b'\n') {
+        line.extend(piece.iter().take(MAX_EVENT - line.len()));
+
+        if piece.ends_with(b"\n") {
+            events.extend(convert(parse_event(std::mem::take(line))?));
         }
     }
-    let taken = stream.byte_offset().min(buffer.len());
-    buffer.drain(..taken);
+
     Ok(events)
+}
+
+fn parse_event(mut line: Vec<u8>) -> Result<RawEvent, serde_json::Error> {
+    // The attributes of an event that was cut short are left out. They follow its type, action and ID.
+    if line.len() == MAX_EVENT
+        && let Some(attributes) = memmem::find(&line, br#","Attributes":"#)
+    {
+        line.truncate(attributes);
+        line.extend(b"}}");
+    }
+
+    serde_json::from_slice(&line)
 }
 
 fn convert(event: RawEvent) -> Option<EngineEvent> {
@@ -247,7 +255,7 @@ mod tests {
         let text = event_text("start", "a")
             + &event_text("exec_create: sh", "a")
             + &event_text("die", "a")
-            + &event_text("destroy", "b");
+            + &event_text("destroy", "b").replace("web", &"x".repeat(MAX_EVENT));
         let expected = [
             changed("a", ContainerChange::Started),
             changed("a", ContainerChange::Died),
@@ -256,14 +264,16 @@ mod tests {
         for size in [1, 7, 100, text.len()] {
             let (mut buffer, mut got) = (Vec::new(), Vec::new());
             for piece in text.as_bytes().chunks(size) {
-                buffer.extend_from_slice(piece);
-                got.extend(take_events(&mut buffer).unwrap());
+                got.extend(read_events(&mut buffer, piece).unwrap());
             }
             assert_eq!(got, expected, "in pieces of {size}");
             assert!(buffer.len() <= 1, "left: {}", buffer.len());
         }
         for bad in ["<html>", r#"{"Action":1}"#, r#"{"message":"no"}"#] {
-            assert!(take_events(&mut bad.as_bytes().to_vec()).is_err(), "{bad}");
+            assert!(
+                read_events(&mut Vec::new(), format!("{bad}\n").as_bytes()).is_err(),
+                "{bad}"
+            );
         }
     }
 

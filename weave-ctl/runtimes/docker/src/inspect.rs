@@ -14,6 +14,7 @@ use weave_containers::ImageConfig;
 use weave_policy::published::PublishedPort;
 
 use crate::proxy::rules::{self, NotAttached, WeaveCidr};
+use crate::sandbox::Privileges;
 
 /// Directory in containers at which the wait program is mounted (control.md 4.4).
 pub(crate) const WAIT_MOUNT: &str = "/w";
@@ -62,6 +63,9 @@ pub struct DockerContainer {
     pub network_mode: String,
     /// Whether Docker may restart the container when it exits.
     pub has_restart_policy: bool,
+    /// Whether the container has exited, and Docker is about to start it again.
+    pub(crate) is_restarting: bool,
+    pub(crate) privileges: Privileges,
     /// Environment variables, as `NAME=VALUE`.
     pub env: Vec<String>,
     /// Program and first arguments; the command follows them.
@@ -266,6 +270,8 @@ struct HostConfig {
     restart_policy: Option<RestartPolicy>,
     port_bindings: Option<PortMap>,
     publish_all_ports: bool,
+    #[serde(flatten)]
+    privileges: Privileges,
 }
 
 #[derive(Default, Deserialize)]
@@ -399,6 +405,8 @@ impl From<InspectResponse> for DockerContainer {
                 .host_config
                 .restart_policy
                 .is_some_and(|policy| !matches!(policy.name.as_str(), "" | "no")),
+            is_restarting: wire.state.restarting,
+            privileges: wire.host_config.privileges,
             env: wire.config.env.unwrap_or_default(),
             entrypoint: match wire.config.entrypoint {
                 Some(StringOrList::Several(args)) => args,

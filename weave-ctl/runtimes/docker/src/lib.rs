@@ -16,6 +16,7 @@ mod notices;
 pub mod options;
 pub mod plugin;
 pub mod proxy;
+mod sandbox;
 pub mod service;
 pub mod tls;
 pub mod wait_directories;

@@ -284,12 +284,13 @@ impl Attaching {
         }
         check_name(&record.interface.name)?;
         usable::mtu(record.interface.mtu)?;
-        // A container on another network may have the Ethernet address that the user has chosen.
+        // Another container may have the Ethernet address that the user has chosen.
         let is_chosen = same.is_none()
             && record.runtime.owns_interface()
             && record.interface.mac.is_some()
             && (record.container.has_chosen_mac || !veth::is_adopted(&record.port));
-        if is_chosen && state.control.node.networks().disjoint().next().is_some() {
+        let has_named_networks = state.control.node.networks().disjoint().next().is_some();
+        if is_chosen && (has_named_networks || state.control.host.can_substitute_macs()) {
             record.interface.substitute_mac = Some(local_unicast(rand::random()));
         }
         // The address is chosen here, so that the record can be saved while the interface is made.

@@ -5,6 +5,7 @@ use weave_linux::marks::Mark;
 use weave_linux::{NetError, Netns, bridge, container_guard, secondary};
 use weave_reconciler::PendingInterface;
 
+use crate::record::is_runtime_id;
 use crate::{Container, Endpoints, Error, Record, State};
 
 impl Endpoints {
@@ -29,8 +30,14 @@ impl Endpoints {
 }
 
 impl State {
-    /// Ends the rules of a container that a command has detached, unless it has another weave interface.
+    /// Ends the rules of a container that a command has detached, unless it has another weave interface. A runtime's container
+    /// keeps its labels for life, and so remains a sandbox.
     pub(crate) async fn lift_restriction(&self, container: &Container) -> Result<(), Error> {
+        let workload = container.labels.as_ref().map(|labels| &labels.workload);
+        if is_runtime_id(&container.id) && workload.is_some_and(|workload| workload.egress.is_some()) {
+            return Ok(());
+        }
+
         let Some(namespace) = &container.namespace else {
             return Ok(());
         };

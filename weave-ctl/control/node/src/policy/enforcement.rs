@@ -87,7 +87,7 @@ impl Policy {
         self.members.add_unjoined(context, records, &mut world);
         self.members.add_limited_hosts(self.own, records, &mut world);
         for (ifindex, port) in self.ports.iter() {
-            let holder = port.endpoint.as_ref().and_then(|own| cluster.holder(own));
+            let holder = self.enforced_holder(ifindex);
             let addresses = port.addresses();
             world.set_holder(&addresses, holder.as_ref());
             world.set_unfiltered(&addresses, &self.others.unfiltered(&port.info));

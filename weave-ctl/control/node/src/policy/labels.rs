@@ -7,6 +7,7 @@ use weave_ipam::operations::EXPOSE;
 use weave_mesh::records::Standing;
 use weave_names::entry::NameScope;
 use weave_names::names::Names;
+use weave_policy::world::Holder;
 
 use super::{Context, Labelling, Policy, ports};
 use crate::Time;
@@ -24,6 +25,24 @@ impl Policy {
             self.errors += 1;
             tracing::warn!(error = %why, "cannot publish the labels of this host's containers");
         }
+
+        let endpoints = self.ports.endpoints(&self.others);
+        let missing = endpoints
+            .filter(|(ifindex, endpoint)| !self.has_left && !records.has_published(*ifindex, endpoint));
+        let unpublished = missing.map(|(ifindex, _)| ifindex).collect();
+
+        self.revision += u64::from(self.unpublished != unpublished);
+        self.unpublished = unpublished;
+    }
+
+    /// Returns the container behind a port as this host's rules have it. Other hosts would take an unpublished container for
+    /// one that no denial selects, so its labels count as unknown here, which closes the port.
+    pub(super) fn enforced_holder(&self, ifindex: u32) -> Option<Holder> {
+        if self.unpublished.contains(&ifindex) && self.has_policies() {
+            return None;
+        }
+
+        self.cluster.holder(self.ports.get(ifindex)?.endpoint.as_ref()?)
     }
 
     pub(super) fn label(&mut self, context: &Context<'_>, ifindex: u32, labelling: Labelling) {

@@ -50,8 +50,7 @@ impl Policy {
     pub(super) fn add_secondary_ports(&self, world: &mut World) {
         for (ifindex, (info, secondary)) in &self.others.ports {
             let primary = self.primary_of(info, secondary);
-            let endpoint = primary.and_then(|primary| self.ports.get(primary)?.endpoint.as_ref());
-            let holder = endpoint.and_then(|endpoint| self.cluster.holder(endpoint));
+            let holder = primary.and_then(|primary| self.enforced_holder(primary));
             let addresses = info
                 .sender
                 .as_ref()

@@ -70,6 +70,18 @@ impl Policy {
                 format!("traffic of the container on interface {name} is denied, because its labels are unknown: {why}")
             }));
         }
+        if self.has_policies() {
+            let unpublished = self
+                .unpublished
+                .iter()
+                .filter_map(|ifindex| self.ports.get(*ifindex)?.workload());
+            problems.extend(unpublished.map(|workload| {
+                format!(
+                    "traffic of {workload} is denied, because this host cannot publish its labels: remove containers that have \
+                     many long labels"
+                )
+            }));
+        }
         let report = report::Policy {
             documents: self.policies().count(),
             audited: self.policies().filter(|document| document.is_audit).count(),

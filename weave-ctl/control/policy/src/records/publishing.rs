@@ -6,9 +6,31 @@ use weave_membership::roster::Purpose;
 use weave_mesh::records::{Provenance, correction};
 use weave_types::name::PeerName;
 
-use super::{BUCKETS, Content, DAY_MS, Endpoint, Entry, PolicyRecord, Records};
+use super::{BUCKETS, Content, DAY_MS, Endpoint, Entry, PolicyRecord, Records, bucket_key};
 use crate::PolicyError;
 use crate::document::{Document, DocumentId};
+use crate::workload::encoded_size;
+
+/// Maximum size of the containers in one record, in bytes. All records together stay far below a host's share.
+const MAX_BUCKET_BYTES: usize = 512 << 10;
+
+/// Returns the record that has the container with this number.
+fn bucket_of(number: u32) -> u8 {
+    (number % u32::from(BUCKETS)) as u8
+}
+
+/// Leaves out the containers for which a record has no room, the last ones first.
+fn truncate_to_fit(endpoints: &mut Vec<Endpoint>) {
+    let mut room = MAX_BUCKET_BYTES;
+
+    endpoints.retain(|endpoint| match room.checked_sub(encoded_size(endpoint)) {
+        Some(rest) => {
+            room = rest;
+            true
+        }
+        None => false,
+    });
+}
 
 impl Records {
     /// Publishes records, all or none. They win over all that this host knows, whatever the clocks say.
@@ -118,7 +140,7 @@ impl Records {
     }
 
     /// Publishes the containers of this host. Each comes with a stable number, which selects its record. A record is
-    /// published only if it has changed or is more than a day old.
+    /// published only if it has changed or is more than a day old. See [`Self::has_published`] for which have found room.
     ///
     /// # Errors
     /// Fails, without any change, if the records are too large or this host may not publish them.
@@ -129,8 +151,10 @@ impl Records {
     ) -> Result<(), PolicyError> {
         let mut buckets = vec![Vec::new(); BUCKETS.into()];
         for (number, endpoint) in endpoints {
-            buckets[number as usize % usize::from(BUCKETS)].push(endpoint);
+            buckets[usize::from(bucket_of(number))].push(endpoint);
         }
+        buckets.iter_mut().for_each(truncate_to_fit);
+
         let changed = (0..).zip(buckets).filter_map(|(bucket, endpoints)| {
             let forwards = self.forwards && bucket == 0;
             let has_any = forwards || !endpoints.is_empty();
@@ -149,5 +173,14 @@ impl Records {
             is_due.then_some(content)
         });
         self.publish(now, self.own, changed.collect())
+    }
+
+    /// Returns whether this host's records have the labels and addresses of a container from [`Self::set_endpoints`].
+    #[must_use]
+    pub fn has_published(&self, number: u32, endpoint: &Endpoint) -> bool {
+        let entry = self.entries.get(&bucket_key(self.own, bucket_of(number)));
+        let mut published = entry.into_iter().flat_map(Entry::endpoints);
+
+        published.any(|other| other.addresses == endpoint.addresses && other.workload == endpoint.workload)
     }
 }

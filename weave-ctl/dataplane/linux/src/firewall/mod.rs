@@ -25,7 +25,7 @@ use std::collections::BTreeSet;
 use super::gateway::{Subnet, Use};
 use super::link::{Link, container_bridges};
 use super::service::rules::Frontend;
-use super::{NetError, Netns};
+use super::{NetError, Netns, gwbridge, secondary};
 
 /// Traffic that the host's firewall must accept.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,10 +54,21 @@ impl Traffic {
         bridges.filter_map(|bridge| Some((self.dns?, bridge.as_str())))
     }
 
-    /// Allows DNS queries from the weave bridge and from all bridges that have only containers as ports.
+    /// Allows DNS queries from the bridges on which WeaveDNS has clients: weave's own, Docker's default bridge, and those with
+    /// an attached container.
     pub fn set_dns_bridges(&mut self, links: &[Link], docker: &str) {
-        let bridges = container_bridges(links, docker).map(|bridge| bridge.name.as_str());
-        let names = bridges.chain([self.bridge.as_str()]);
+        let with_attached = secondary::devices(links, docker);
+        let has_clients = |bridge: &&Link| {
+            bridge.is_gateway
+                || [docker, gwbridge::NAME].contains(&bridge.name.as_str())
+                || with_attached.contains(&bridge.name)
+        };
+
+        let bridges = container_bridges(links, docker).filter(has_clients);
+        let names = bridges
+            .map(|bridge| bridge.name.as_str())
+            .chain([self.bridge.as_str()]);
+
         // Names that are unsafe in a script are ignored; they do not occur in practice.
         let safe = names.filter(|name| nft::is_safe_name(name));
         self.dns_bridges = safe.map(str::to_owned).collect();

@@ -20,7 +20,6 @@ use weave_types::address::Cidr;
 
 use super::DockerHost;
 use crate::DockerContainer;
-use crate::inspect::NetworkEndpoint;
 use crate::internals;
 use crate::internals::starting::{self, NetworkFilter};
 use crate::plugin::options::Known;
@@ -235,22 +234,21 @@ impl Adoption {
             gets_namespace_first: container.endpoints.iter().any(|one| one.gw_priority.is_some()),
             limits_lookups: container.is_sandbox() || is_limited,
             is_restricted: container.is_sandbox() || is_restricted,
-            has_other_networks: container.endpoints.iter().any(|one| !self.is_weave_network(one)),
+            has_other_networks: container
+                .endpoints
+                .iter()
+                .any(|one| !self.host.is_weave_network(one)),
             objection: self.objection_to(container),
         }
-    }
-
-    fn is_weave_network(&self, endpoint: &NetworkEndpoint) -> bool {
-        let networks = self.host.networks.all();
-
-        networks
-            .iter()
-            .any(|(id, known)| endpoint.is_on(id, known.name.as_deref().unwrap_or_default()))
     }
 
     fn objection_to(&self, container: &DockerContainer) -> Option<Refusal> {
         if let Some(service) = self.network.unplaced_service(&container.labels) {
             return Some(Refusal::Unplaced(service.clone()));
+        }
+
+        if let Some(obstacle) = container.sandbox_obstacle() {
+            return Some(Refusal::Obstacle(obstacle));
         }
 
         let error = container.bandwidth().err()?;

@@ -36,6 +36,7 @@ pub(crate) use self::follow::Follower;
 pub(crate) use self::handle::{Inbox, LifecycleHandle, Message, PendingStart};
 use self::start::StartJob;
 use self::update::UpdateJob;
+use crate::inspect::NetworkEndpoint;
 use crate::options::ProxyOptions;
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::options::{FILE_NAME, Networks};
@@ -90,6 +91,14 @@ impl DockerHost {
             .host
             .open_gateway(gateway.context("it has no gateway")?)
             .await?)
+    }
+
+    fn is_weave_network(&self, endpoint: &NetworkEndpoint) -> bool {
+        let networks = self.networks.all();
+
+        networks
+            .iter()
+            .any(|(id, known)| endpoint.is_on(id, known.name.as_deref().unwrap_or_default()))
     }
 
     /// Returns whether network policy has, or may have, any rule on this host.
@@ -400,8 +409,11 @@ async fn read_running(id: ContainerId, saved: SavedContainer) -> Option<crate::D
 fn rule_notice(problem: RuleProblem) -> Notice {
     match problem {
         RuleProblem::CutOff(name) => Notice::CutOff(name),
-        RuleProblem::LabelIgnored(name) => Notice::LabelIgnored(name),
-        RuleProblem::RawSockets(name) => Notice::RawSockets(name),
+        RuleProblem::SandboxCutOff(name) => Notice::SandboxCutOff(name),
+        RuleProblem::SandboxStopped(name, obstacle) => Notice::SandboxStopped {
+            name,
+            advice: obstacle.to_string(),
+        },
         RuleProblem::InterfaceLost(name) => Notice::InterfaceLost(name),
     }
 }

@@ -301,10 +301,6 @@ impl StartJob {
     }
 
     async fn filter_pending(&mut self) -> Result<()> {
-        if !self.host.may_have_rules() {
-            return Ok(());
-        }
-
         let container = self.container.as_ref().context("the container is unknown")?;
         let pending = internals::other_interfaces(container, &self.port).await?;
 
@@ -378,13 +374,10 @@ impl StartJob {
     }
 
     async fn admit_others(&mut self) -> Result<()> {
-        // Without rules, Docker need not wait: the kernel's notifications lead to these interfaces too.
-        if self.host.may_have_rules() {
-            self.host
-                .endpoints
-                .admit_secondary_ports(&self.port, Vec::new())
-                .await?;
-        }
+        self.host
+            .endpoints
+            .admit_secondary_ports(&self.port, Vec::new())
+            .await?;
 
         // If the rules have gone before network policy could see the namespace, it doesn't know of the guard.
         if self.has_guard && !self.is_restricted().await? {
@@ -411,6 +404,7 @@ fn identified(container: &DockerContainer, has_namespace: bool) -> StartOutcome 
         id: ContainerId::new(&container.id),
         directory: internals::directory(container),
         is_sandbox: container.is_sandbox(),
+        obstacle: container.sandbox_obstacle(),
         has_rate: container.has_rate(),
         is_running: container.open(&container.name).is_ok(),
         has_namespace,

@@ -9,11 +9,12 @@ use weave_containers::{
     SavedContainer, StopSettings, UpdateOutcome, UpdateStep,
 };
 use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted, qualify};
-use weave_linux::container::{Container, may_use_raw_sockets};
+use weave_linux::container::Container;
 use weave_linux::container_guard::{self, Guard};
 use weave_linux::named_bridge::veth;
 use weave_linux::omissions::Function;
-use weave_linux::{NetError, plugin_pair};
+use weave_linux::process::{kill, stderr};
+use weave_linux::{NetError, namespaces, plugin_pair};
 use weave_names::containers::{self, Asker};
 use weave_node::{ContainerLife, RequestError};
 use weave_types::address::Cidr;
@@ -122,6 +123,7 @@ impl UpdateJob {
             UpdateStep::EndRun => self.end_run().await,
             UpdateStep::Forget => self.endpoints().lock(self.id.as_str()).await.forget().await,
             UpdateStep::CloseInterfaces => Guard::CLOSED.create(&self.opened()?.ns).await?,
+            UpdateStep::Explain(text) => self.explain(&text),
             UpdateStep::DescribeDnsClient => self.describe_dns_client()?,
             UpdateStep::DisableRestarts => {
                 lookup::disable_restarts(&self.host.docker, self.id.as_str()).await?
@@ -185,6 +187,7 @@ impl UpdateJob {
     async fn inspect(&mut self, saved: Option<SavedContainer>) -> Result<UpdateOutcome, StepError> {
         let found = match self.find(saved).await? {
             Some(found) if found.running => Arc::new(found),
+            Some(found) if self.is_escaping(&found) => return Ok(UpdateOutcome::Escaping),
             Some(_) => return Ok(UpdateOutcome::Stopped),
             None => return Ok(UpdateOutcome::Missing),
         };
@@ -216,10 +219,41 @@ impl UpdateJob {
             },
             is_unready: found.is_unready,
             is_sandbox: found.is_sandbox(),
+            obstacle: found.sandbox_obstacle(),
             waits_for_weave: found.waits_for_weave(),
             has_restart_policy: found.has_restart_policy,
             network,
         })))
+    }
+
+    /// Returns whether a sandbox is about to get another start without weave. One that exits at once is never found running.
+    fn is_escaping(&self, found: &DockerContainer) -> bool {
+        let is_confined_at_start = found.network_mode == "none"
+            || found.waits_for_weave()
+            || found
+                .endpoints
+                .iter()
+                .any(|endpoint| self.host.is_weave_network(endpoint));
+
+        found.is_sandbox() && found.is_restarting && found.has_restart_policy && !is_confined_at_start
+    }
+
+    fn explain(&self, text: &str) {
+        let Some(found) = &self.found else {
+            return;
+        };
+
+        tracing::warn!(
+            name = found.name,
+            reason = text,
+            "a sandbox cannot run as it was created"
+        );
+
+        if let Some(pid) = found.pid
+            && let Err(error) = stderr::write_line(pid, &format!("weave: {text}"))
+        {
+            tracing::debug!(%error, "cannot write to the standard error of a container");
+        }
     }
 
     /// Describes the container; `None` if it doesn't exist.
@@ -307,7 +341,7 @@ impl UpdateJob {
             starts_without_network: found.network_mode == "none",
             has_attachment,
             has_abandoned_guard,
-            may_use_raw_sockets: found.is_sandbox() && found.pid.is_some_and(may_use_raw_sockets),
+            is_unguarded_sandbox: found.is_sandbox() && !container_guard::exists(&opened.ns).await,
         })
     }
 
@@ -487,10 +521,8 @@ impl UpdateJob {
         let killed = if prevents_restart {
             lookup::kill(docker, id).await
         } else {
-            // `kill_if` opens the process before it asks Docker, so it never kills another process that reuses the PID.
-            let is_same =
-                || async { lookup::container_state(docker, id).await == ContainerState::Running(pid) };
-            let killed = weave_linux::process::kill::kill_if(pid, is_same).await;
+            // `kill_if` opens the process before the check, so it never kills another process that reuses the PID.
+            let killed = kill::kill_if(pid, || async { namespaces::belongs_to(pid, id) }).await;
             killed.map_err(|error| NetError::kernel("kill the container's first process", error))
         };
 

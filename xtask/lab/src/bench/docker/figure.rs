@@ -92,7 +92,13 @@ impl Figure {
         let value = match self {
             Self::Run => run_time(network, &[]),
             Self::RunSandbox if !network.kind.is_weave() => return Ok(None),
-            Self::RunSandbox => run_time(network, &[&format!("--label=weave.egress={OUTSIDE_DOMAIN}:443")]),
+            Self::RunSandbox => run_time(
+                network,
+                &[
+                    "--cap-drop=NET_RAW",
+                    &format!("--label=weave.egress={OUTSIDE_DOMAIN}:443"),
+                ],
+            ),
             Self::LookupTime(name) => lookup_time(network, name),
             Self::LookupRate(name) => lookup_rate(network, name),
             Self::HttpKept => request_rate(network, "Connection: keep-alive"),

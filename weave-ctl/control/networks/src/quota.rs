@@ -1,0 +1,145 @@
+//! The share of each block of addresses that one member's networks may have (control.md 11.6).
+
+use std::net::Ipv4Addr;
+
+use weave_membership::roster::Host;
+use weave_types::address::Cidr;
+
+use crate::pool::Pool;
+
+/// Blocks from which users choose subnets (RFC 1918, RFC 6598).
+const PRIVATE_BLOCKS: [Cidr; 4] = [
+    block(Ipv4Addr::new(10, 0, 0, 0), 8),
+    block(Ipv4Addr::new(100, 64, 0, 0), 10),
+    block(Ipv4Addr::new(172, 16, 0, 0), 12),
+    block(Ipv4Addr::new(192, 168, 0, 0), 16),
+];
+/// Number of public addresses that count as one further block. Projects use such subnets by mistake, as in 172.32.0.0/16.
+const PUBLIC_SIZE: u64 = 1 << 19;
+/// Number of addresses that even the smallest chosen subnet counts as, because it spoils a /24 for others.
+const MIN_SIZE: u64 = 256;
+
+const fn block(first: Ipv4Addr, prefix_len: u8) -> Cidr {
+    Cidr {
+        addr: first.to_bits(),
+        prefix_len,
+    }
+}
+
+/// Part of a block.
+#[derive(Clone, Copy)]
+struct Fraction {
+    divisor: u64,
+    words: &'static str,
+}
+
+const HALF: Fraction = Fraction {
+    divisor: 2,
+    words: "half",
+};
+const EIGHTH: Fraction = Fraction {
+    divisor: 8,
+    words: "an eighth",
+};
+
+/// Addresses that one host has used so far.
+pub(crate) struct AddressQuota {
+    pool: Pool,
+    /// Share of each block outside the pool; `None` if the host has no quota.
+    fraction: Option<Fraction>,
+    used_in_pool: u64,
+    /// Addresses in each of [`PRIVATE_BLOCKS`], followed by the public ones.
+    used_in_blocks: [u64; PRIVATE_BLOCKS.len() + 1],
+}
+
+impl AddressQuota {
+    pub(crate) fn new(pool: Pool, host: &Host) -> Self {
+        let fraction = if host.has_scope() { EIGHTH } else { HALF };
+
+        Self {
+            pool,
+            fraction: host.has_quota().then_some(fraction),
+            used_in_pool: 0,
+            used_in_blocks: Default::default(),
+        }
+    }
+
+    /// Counts a subnet if it fits. One outside the pool also takes a slot of the pool, which limits the number of networks.
+    ///
+    /// # Errors
+    /// The share that the subnet would exceed, in words.
+    pub(crate) fn take(&mut self, subnet: Cidr) -> Result<(), String> {
+        let Some(fraction) = self.fraction else {
+            return Ok(());
+        };
+
+        let Pool(pool) = self.pool;
+        let is_in_pool = pool.overlaps(subnet);
+        let slot = self.pool.slot_at(pool.addr).size();
+
+        let in_pool = self.used_in_pool + if is_in_pool { subnet.size().max(slot) } else { slot };
+        if in_pool > pool.size() / HALF.divisor {
+            return Err(format!("{} of {pool}", HALF.words));
+        }
+
+        if !is_in_pool {
+            self.take_from_block(subnet, fraction)?;
+        }
+
+        self.used_in_pool = in_pool;
+        Ok(())
+    }
+
+    fn take_from_block(&mut self, subnet: Cidr, fraction: Fraction) -> Result<(), String> {
+        let position = PRIVATE_BLOCKS.iter().position(|block| block.includes(subnet));
+        let block = position.map(|position| PRIVATE_BLOCKS[position]);
+        let limit = block.map_or(PUBLIC_SIZE, Cidr::size) / fraction.divisor;
+
+        let used = &mut self.used_in_blocks[position.unwrap_or(PRIVATE_BLOCKS.len())];
+        let total = *used + subnet.size().max(MIN_SIZE);
+
+        // A subnet that reaches beyond a private block would take all of it.
+        let covered = PRIVATE_BLOCKS.into_iter().find(|block| subnet.includes(*block));
+        if total <= limit && covered.is_none() {
+            *used = total;
+            return Ok(());
+        }
+
+        Err(match block.or(covered) {
+            Some(block) => format!("{} of {block}", fraction.words),
+            None => format!("{limit} public addresses"),
+        })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chosen_subnets_count_with_their_real_size() {
+        let mut quota = AddressQuota {
+            pool: Pool("10.40.0.0/13".parse().unwrap()),
+            fraction: Some(EIGHTH),
+            used_in_pool: 0,
+            used_in_blocks: Default::default(),
+        };
+
+        for (subnet, refusal) in [
+            ("172.16.0.0/12", Some("an eighth of 172.16.0.0/12")),
+            ("192.168.0.0/16", Some("an eighth of 192.168.0.0/16")),
+            ("192.168.0.0/15", Some("an eighth of 192.168.0.0/16")),
+            ("8.0.0.0/8", Some("65536 public addresses")),
+            ("172.20.0.0/16", None),
+            ("172.21.0.0/16", None),
+            ("172.22.0.0/30", Some("an eighth of 172.16.0.0/12")),
+            ("172.32.0.0/16", None),
+            ("10.40.0.0/14", Some("half of 10.40.0.0/13")),
+            ("10.40.0.0/15", None),
+        ] {
+            let taken = quota.take(subnet.parse().unwrap());
+            assert_eq!(taken.err().as_deref(), refusal, "{subnet}");
+        }
+    }
+}

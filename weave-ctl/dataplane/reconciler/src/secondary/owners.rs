@@ -1,0 +1,120 @@
+//! Relates each secondary port to the weave ports of the same container.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+
+use weave_dns_server::client_networks::{SecondaryClient, SecondaryClients};
+use weave_linux::bridge::is_port;
+use weave_linux::gwbridge;
+use weave_linux::identity::Identity;
+use weave_linux::link::Link;
+use weave_node::policy::{FreeSources, OtherInterfaces};
+use weave_types::address::{self, IpNetwork};
+use weave_types::sources::Sources;
+
+/// Secondary ports whose addresses are known.
+pub(super) struct Owners<'a>(Vec<OwnedPort<'a>>);
+
+/// Secondary port, with what its container is on weave.
+pub(super) struct OwnedPort<'a> {
+    pub(super) link: &'a Link,
+    addresses: Vec<IpAddr>,
+    is_on_gateway_bridge: bool,
+    /// Identities of the container's weave ports, by interface index.
+    weave_ports: BTreeMap<u32, Identity>,
+}
+
+impl<'a> Owners<'a> {
+    /// `links` are all devices of the host.
+    pub(super) fn new(links: &'a [Link], found: &OtherInterfaces) -> Self {
+        let weave_ports: Vec<&Link> = links.iter().filter(|link| is_port(&link.name)).collect();
+        let mut ports = Vec::new();
+
+        for link in links {
+            let (Some((_, secondary)), Some(identity)) = (found.ports.get(&link.index), link.identity())
+            else {
+                continue;
+            };
+
+            // Older engines make all interfaces on the host, where only the start knows which belong together.
+            let siblings = weave_ports.iter().filter(|port| {
+                Some(port.index) == secondary.primary
+                    || (link.peer_nsid.is_some() && port.peer_nsid == link.peer_nsid)
+            });
+
+            ports.push(OwnedPort {
+                link,
+                addresses: identity.addrs,
+                is_on_gateway_bridge: secondary.bridge.as_deref() == Some(gwbridge::NAME),
+                weave_ports: siblings
+                    .filter_map(|port| Some((port.index, port.identity()?)))
+                    .collect(),
+            });
+        }
+
+        Self(ports)
+    }
+
+    /// Returns the addresses from which attached containers may ask WeaveDNS, besides their weave addresses.
+    pub(super) fn dns_clients(&self) -> SecondaryClients {
+        let mut clients = SecondaryClients::new();
+
+        for port in &self.0 {
+            let Some(weave_address) = ipv4(port.weave_addresses()).next() else {
+                continue;
+            };
+
+            let client = SecondaryClient {
+                interface: port.link.master.unwrap_or(port.link.index),
+                weave_address,
+            };
+            clients.extend(ipv4(port.addresses.iter()).map(|address| (address, client)));
+        }
+
+        clients
+    }
+
+    pub(super) fn on_gateway_bridge(&self) -> impl Iterator<Item = &OwnedPort<'a>> {
+        self.0.iter().filter(|port| port.is_on_gateway_bridge)
+    }
+}
+
+impl OwnedPort<'_> {
+    fn weave_addresses(&self) -> impl Iterator<Item = &IpAddr> {
+        self.weave_ports.values().flat_map(|identity| &identity.addrs)
+    }
+
+    /// Returns whether the container has been allowed networks of further sources.
+    pub(super) fn has_further_sources(&self) -> bool {
+        let mut identities = self.weave_ports.values();
+
+        identities.any(|identity| !identity.sources.networks().is_empty())
+    }
+
+    /// Returns the sources that the container may use on this port; `None` for all.
+    pub(super) fn allowed_sources(&self, free: &FreeSources) -> Option<Vec<IpNetwork>> {
+        // A reply to a neighbour in another subnet leaves through the default route, with the weave address as its source.
+        let own = self.addresses.iter().chain(self.weave_addresses());
+        let mut allowed: Vec<IpNetwork> = own.map(|address| (*address).into()).collect();
+
+        for (ifindex, identity) in &self.weave_ports {
+            match identity.sources {
+                Sources::None => {}
+                Sources::Any => return None,
+                Sources::Networks(_) => {
+                    let ranges = free.get(ifindex).into_iter().flatten();
+                    allowed.extend(ranges.flat_map(address::networks_in));
+                }
+            }
+        }
+
+        Some(allowed)
+    }
+}
+
+fn ipv4<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> impl Iterator<Item = Ipv4Addr> {
+    addresses.filter_map(|address| match address {
+        IpAddr::V4(address) => Some(*address),
+        IpAddr::V6(_) => None,
+    })
+}
