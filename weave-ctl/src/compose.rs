@@ -85,8 +85,7 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
             let choice = after.choice();
             let done = setup(&args.project.followed_by(after.project), choice, env).await?;
             for warning in &done.warnings {
-                // The project chooses parts of the text, which must not pass for further messages.
-                note(&format!("WARNING: {}", warning.replace('\n', "\n  ")));
+                note(&format!("WARNING: {warning}"));
             }
             out(&describe(&done));
         }

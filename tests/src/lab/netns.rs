@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
@@ -10,6 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use socket2::{Domain, Socket, Type};
 
 use crate::process::{self, LIMIT, Output};
 
@@ -97,6 +99,21 @@ pub fn inside<T: Send>(name: &str, f: impl FnOnce() -> Result<T> + Send) -> Resu
         thread
             .join()
             .map_err(|_| anyhow!("panicked inside the network namespace"))?
+    })
+}
+
+/// Sends an IPv4 datagram from a namespace, with a source that need not be its own. A guard inside the namespace may drop it.
+///
+/// # Errors
+/// If the namespace does not exist.
+pub fn send_as(name: &str, source: IpAddr, destination: SocketAddr, message: &[u8]) -> Result<()> {
+    inside(name, || {
+        let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
+        socket.set_ip_transparent_v4(true)?;
+        socket.bind(&SocketAddr::new(source, 0).into())?;
+
+        let _refused = socket.send_to(message, &destination.into());
+        Ok(())
     })
 }
 

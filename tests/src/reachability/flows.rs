@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::SETTLE_TIMEOUT;
-use super::config::{Config, Node, PORTS, subnet_of};
+use super::config::{Config, Node, OUTSIDE_NAME, PORTS, PUBLIC, subnet_of};
 use super::probes::{Kind, Probe};
 use super::site::Site;
 use super::tools::Observed;
@@ -49,7 +49,9 @@ impl<'a> Reading<'a> {
     /// Returns whether an end of a flow stands for an address of a probe. A container must be shown by its name.
     fn is_end(&self, end: &Value, probe: &Probe, ip: Ipv4Addr) -> bool {
         let Some(container) = self.site.config.container_at(ip) else {
-            return end["address"] == probe.in_family(ip).to_string();
+            // An outside address is shown by the name that the client has looked up for it.
+            return end["address"] == probe.in_family(ip).to_string()
+                || (ip == PUBLIC && end["name"] == OUTSIDE_NAME);
         };
         let node = Node::Container(container.number);
         end["name"] == node.to_string() || end["name"] == self.site.netns(node)

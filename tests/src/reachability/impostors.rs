@@ -7,7 +7,6 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::Result;
-use socket2::{Domain, Socket, Type};
 
 use super::config::{BRIDGED, GWBRIDGE, HOSTS, Node, docker_gateway, lan};
 use super::site::Site;
@@ -51,13 +50,5 @@ pub(super) fn send(site: &Site) -> Result<()> {
 fn send_query(namespace: &str, sender: &str, source: Ipv4Addr, server: IpAddr) -> Result<()> {
     let message = query(&unlisted(&format!("{sender}.as.{source}")));
 
-    netns::inside(namespace, || {
-        let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
-        socket.set_ip_transparent_v4(true)?;
-        socket.bind(&SocketAddr::from((source, 0)).into())?;
-
-        // A guard inside the container may refuse it already.
-        let _refused = socket.send_to(&message, &SocketAddr::new(server, 53).into());
-        Ok(())
-    })
+    netns::send_as(namespace, source.into(), SocketAddr::new(server, 53), &message)
 }

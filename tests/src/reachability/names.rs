@@ -5,6 +5,8 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use hickory_proto::op::Message;
+use hickory_proto::rr::RData;
 
 use super::SETTLE_TIMEOUT;
 use super::config::{
@@ -14,6 +16,7 @@ use super::config::{
 use super::rules::Tier;
 use super::site::Site;
 use crate::lab::netns;
+use crate::name_server;
 use crate::process::wait_for;
 
 /// Networks in the order in which a name with a project is looked up.
@@ -150,22 +153,19 @@ impl Config {
 
 /// Asks a DNS server for the IPv4 addresses of a name, from the namespace of this thread.
 fn query(server: Ipv4Addr, name: &str) -> Result<BTreeSet<Ipv4Addr>> {
-    const RECORD: usize = 16;
-    let mut request = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-    for label in name.split('.') {
-        request.push(label.len().try_into()?);
-        request.extend(label.bytes());
-    }
-    request.extend([0, 0, 1, 0, 1]);
-    let (socket, mut response) = (UdpSocket::bind("0.0.0.0:0")?, [0; 512]);
+    let socket = UdpSocket::bind("0.0.0.0:0")?;
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
-    socket.send_to(&request, (server, 53))?;
-    let length = socket.recv(&mut response)?;
-    let (records, _) = response[request.len()..length].as_chunks::<RECORD>();
-    Ok(records
-        .iter()
-        .map(|[.., a, b, c, d]| Ipv4Addr::new(*a, *b, *c, *d))
-        .collect())
+    socket.send_to(&name_server::query(name), (server, 53))?;
+
+    let mut buffer = [0; 512];
+    let length = socket.recv(&mut buffer)?;
+    let response = Message::from_vec(&buffer[..length])?;
+
+    let addresses = response.answers.iter().filter_map(|record| match record.data {
+        RData::A(address) => Some(address.0),
+        _ => None,
+    });
+    Ok(addresses.collect())
 }
 
 /// Waits until every node gets the model's answer for each short and each full name. Returns the number of answers.

@@ -187,6 +187,53 @@ fn published_ports_judge_the_real_client() {
     });
 }
 
+#[test]
+#[ignore = "needs root"]
+fn a_forged_source_passes_no_policy_at_a_published_port() {
+    plan(1).test("pol-forged", |lab| {
+        let site = Site::start(lab)?;
+        let host = site.engine.host();
+        host.sh("for setting in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$setting; done")?;
+
+        let db = site.run("db", "--net=weave --publish=5000:5000/udp")?;
+        let web = site.run("web", "--net=weave")?;
+        let neighbour = site.run("neighbour", "--net=weave")?;
+        let on_docker0 = site.run("plain", "")?;
+
+        let from_web = json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
+        apply(lab.admin()?, &[network_policy("db", "db", from_web)])?;
+        site.expect("neighbour", &[], &["db:80"])?;
+
+        let server = netns::inside(&db.netns, || Ok(UdpSocket::bind("0.0.0.0:5000")?))?;
+        let frontend = SocketAddr::new(host.address(), 5000);
+        let outbound = netns::inside(&web.netns, || {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            socket.connect(frontend)?;
+            Ok(socket.local_addr()?.ip())
+        })?;
+
+        for forger in [&neighbour.netns, &on_docker0.netns, site.outside.netns()] {
+            for source in [site.address_of("web", "weave")?, outbound] {
+                netns::send_as(
+                    forger,
+                    source,
+                    frontend,
+                    format!("{forger} as {source}").as_bytes(),
+                )?;
+            }
+        }
+        netns::send_as(&web.netns, outbound, frontend, b"honest")?;
+
+        let mut buffer = [0; 100];
+        server.set_read_timeout(Some(LIMIT))?;
+        let length = server.recv(&mut buffer)?;
+        let first = String::from_utf8_lossy(&buffer[..length]);
+
+        ensure!(first == "honest", "db has got a datagram from {first}");
+        Ok(())
+    });
+}
+
 /// Checks that `job` is kept from a `db` whose port Docker chooses, although the daemon of `other` stalls before it learns the port.
 fn check_chosen_port(site: &Site<'_>, other: &Engine<'_>) -> anyhow::Result<()> {
     let daemon = other.host().reported_pid()?;

@@ -1,7 +1,10 @@
 //! `weave map`: serves a read-only page of the cluster, or writes it as one file.
 
+use std::fs::{File, Permissions};
+use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
-use std::path::PathBuf;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -55,6 +58,25 @@ fn page(snapshot: &str) -> String {
     page.replacen("SNAPSHOT", &weave_api_types::escape_html(snapshot), 1)
 }
 
+/// Writes a file that only its owner can read, because a snapshot shows all flows of the cluster.
+fn write_private(path: &Path, text: &str) -> io::Result<()> {
+    const MODE: u32 = 0o600;
+
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(MODE)
+        .open(path)?;
+
+    // An earlier file keeps its mode, and the path may also be a device such as /dev/stdout.
+    if file.metadata()?.is_file() {
+        file.set_permissions(Permissions::from_mode(MODE))?;
+    }
+
+    file.write_all(text.as_bytes())
+}
+
 pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
     let mut watcher = Watcher::new(env.client()).with_states();
     if args.json {
@@ -64,7 +86,7 @@ pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {
         note("Measuring for two seconds ...");
         let picture = watcher.settled().await?;
         warn(picture.view.gaps());
-        let written = std::fs::write(&file, page(&picture.to_json().to_string()));
+        let written = write_private(&file, &page(&picture.to_json().to_string()));
         return written.map_err(|error| failure!("cannot write {}: {error}", file.display()));
     }
     let first = watcher.next().await?;

@@ -204,6 +204,7 @@ fn links_and_bridges_follow_the_order_of_docker() {
         };
         let described = Container {
             id: "b".to_owned(),
+            scope: NameScope::of("shop"),
             networks: vec![back.clone(), bridge],
             ..Container::default()
         };
@@ -280,13 +281,16 @@ fn names_that_docker_would_answer_from_another_network_are_guarded() {
         ..member("z", "99.1")
     };
     let described = Container {
+        scope: NameScope::of("shop"),
         networks: vec![member("back", "1.8"), member("Front.x", "2.8"), bridge],
         ..Container::default()
     };
     zone.containers.set("asker", Some(described));
     let guarded = |zone: &Zone| zone.unsafe_with_docker(Asker::container("asker"), DOMAIN);
-    assert!(guarded(&zone).is_empty());
-    // `web` only loses one of its two replicas.
+
+    // Docker's server would mix the `web` of two projects.
+    assert_eq!(guarded(&zone), [wire("web").unwrap().into_vec()]);
+
     for (name, remote) in [("api", "2.2"), ("web", "2.3"), ("www.example.com", "2.5")] {
         let name = format!("{name}.weave.local.");
         let mut all = zone.answers(&wire(&name).unwrap()).to_vec();
@@ -295,7 +299,7 @@ fn names_that_docker_would_answer_from_another_network_are_guarded() {
         }
         zone.set(&name, all);
     }
-    let expected = ["api", "www.example.com"].map(|name| wire(name).unwrap().into_vec());
+    let expected = ["api", "web", "www.example.com"].map(|name| wire(name).unwrap().into_vec());
     assert_eq!(guarded(&zone), expected);
 }
 

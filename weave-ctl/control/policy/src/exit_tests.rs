@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::domains::Resolution;
-use crate::published::{self, PublishedPort};
+use crate::published::{self, CheckedInterfaces, PublishedPort};
 use crate::workload::Workload;
 use crate::world::{Holder, World};
 use crate::{Direction, explain, sandbox, yaml};
@@ -110,7 +110,12 @@ fn the_most_specific_block_decides_about_a_client_of_a_published_port() {
             target: target.parse().unwrap(),
         };
         world.published.insert(port, ip(OWN));
-        published::chains(&world)
+
+        let checked = CheckedInterfaces {
+            bridge: "weave",
+            gateway_group: 1,
+        };
+        published::chains(&world, checked)
     };
     assert_eq!(chains("443"), None);
     let expected = "ip6 saddr { 2001:db8:1::/48 } counter drop\nip6 saddr { 2001:db8::/32 } return\nip6 saddr { ::/0 } counter drop\n";

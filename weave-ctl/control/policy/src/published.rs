@@ -189,15 +189,28 @@ pub fn chain_of(ifindex: u32) -> String {
     format!("ports_of{ifindex}")
 }
 
-/// Returns the chains of an `inet` table that drop the forbidden clients of `docker-proxy`; `None` if there are none.
+/// Interfaces on which packets reach the host from weave addresses that have been checked at their ports.
+#[derive(Clone, Copy)]
+pub struct CheckedInterfaces<'a> {
+    /// Name of the weave bridge.
+    pub bridge: &'a str,
+    /// Link group of Docker's bridges for named networks.
+    pub gateway_group: u32,
+}
+
+/// Returns the chains of an `inet` table that drop the forbidden clients of `docker-proxy`, and those that pose as a container;
+/// `None` if all clients are allowed.
 #[must_use]
-pub fn chains(world: &World) -> Option<String> {
+pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
     let mut bodies = Vec::new();
+    let mut restricted = BTreeSet::new();
     let mut servers = BTreeMap::<String, String>::new();
     for (PublishedPort { frontend, target }, server) in &world.published {
         let Some(body) = client_rules(world, *server, *target, frontend.is_ipv4()) else {
             continue;
         };
+        restricted.insert(format!("{} . {}", target.protocol, frontend.port()));
+
         // The ports of a range mostly have the same clients.
         let number = bodies.iter().position(|known| *known == body).unwrap_or_else(|| {
             bodies.push(body);
@@ -229,7 +242,46 @@ pub fn chains(world: &World) -> Option<String> {
         text,
         "chain input {{\ntype filter hook input priority 10; policy accept;\niifname \"lo\" accept\n{jumps}}}"
     );
-    (!bodies.is_empty()).then_some(text)
+
+    (!bodies.is_empty()).then(|| text + &impostor_chain(world, checked, &restricted))
+}
+
+/// Returns the chain that lets a container's address reach the `restricted` ports only from that container's side. Anybody on
+/// the LAN, or on a bridge of Docker, can write it into a packet. The chain runs before Docker translates the destination.
+fn impostor_chain(world: &World, checked: CheckedInterfaces<'_>, restricted: &BTreeSet<String>) -> String {
+    format!(
+        "chain container_sources {{
+            iifname \"lo\" return
+            {wrong_bridge}
+            iifname \"{bridge}\" return
+            iifgroup {group:#x} return
+            {not_from_weave}
+        }}
+        chain impostors {{
+            type filter hook prerouting priority -150; policy accept;
+            meta l4proto . th dport {{ {ports} }} fib daddr type local jump container_sources
+        }}
+        ",
+        wrong_bridge = source_rules(world.secondary.keys(), "fib saddr . iif oif missing counter drop"),
+        not_from_weave = source_rules(world.holders.keys(), "counter drop"),
+        bridge = checked.bridge,
+        group = checked.gateway_group,
+        ports = join(restricted, ", "),
+    )
+}
+
+/// Returns a rule for each family of these source addresses, which continues with `rest`.
+fn source_rules<'a>(sources: impl Iterator<Item = &'a IpAddr>, rest: &str) -> String {
+    let (ipv4, ipv6): (Vec<&IpAddr>, Vec<&IpAddr>) = sources.partition(|address| address.is_ipv4());
+    let mut rules = String::new();
+
+    for (family, addresses) in [("ip", ipv4), ("ip6", ipv6)] {
+        if !addresses.is_empty() {
+            let _ = writeln!(rules, "{family} saddr {{ {} }} {rest}", join(addresses, ", "));
+        }
+    }
+
+    rules
 }
 
 /// Returns the rules for the clients of one family, the most specific first; `None` if all are allowed.

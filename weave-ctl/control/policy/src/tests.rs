@@ -16,6 +16,7 @@ use crate::compile::Compiler;
 use crate::document::Document;
 use crate::kubernetes::{Change, Cluster, Kind, Update};
 use crate::records::{Endpoint, Entry, Records};
+use crate::workload::Workload;
 use crate::world::{Exemption, LocalPort, World};
 use crate::yaml;
 
@@ -158,6 +159,32 @@ fn containers_that_come_and_go_leave_nothing() {
     two.review(|_| Standing::Absent);
     two.expire(1 << 40);
     assert!(two.entries.is_empty());
+}
+
+#[test]
+fn large_labels_keep_only_the_last_containers_from_being_published() {
+    let labels = |count: u32| {
+        (0..count)
+            .map(|number| (format!("{number:060}"), "v".repeat(60)))
+            .collect()
+    };
+    assert!(Workload::of_container("huge", labels(500)).is_err());
+
+    let large = Endpoint::of_container(Workload::of_container("large", labels(200)).unwrap());
+    let endpoint = |number: u32| Endpoint {
+        addresses: vec![std::net::Ipv4Addr::from(number).into()],
+        ..large.clone()
+    };
+
+    // These numbers all select one record.
+    let numbers: Vec<u32> = (0..100).map(|position| position * 16).collect();
+    let mut records = host(1);
+    records
+        .set_endpoints(1, numbers.iter().map(|number| (*number, endpoint(*number))))
+        .unwrap();
+
+    assert!(records.has_published(numbers[0], &endpoint(numbers[0])));
+    assert!(!records.has_published(numbers[99], &endpoint(numbers[99])));
 }
 
 #[test]

@@ -27,10 +27,11 @@ pub struct Selection {
 pub fn reader(selection: &Selection, env: &Env) -> Result<Command, Failure> {
     let paths = &env.paths;
     let file = env.paths.log();
-    if !file.exists() {
-        // Other users can neither see the service nor read its journal.
+    if File::open(&file).is_err() {
+        // Other users can read neither the file nor the service's journal.
         super::need_root()?;
     }
+
     let daemon = Lock::holder(&paths.run_dir);
     let is_service = daemon.map_or(systemctl::is_init() && !file.exists(), systemd::runs);
     let lines = |all: &str| selection.lines.map_or(all.to_owned(), |count| count.to_string());

@@ -379,7 +379,7 @@ impl State {
         // may remove.
         self.read_samples();
         if self.after_nat && self.ports == *ports && block_in_place(|| self.follow_addresses(world))? {
-            self.routed.apply(nl.ns(), world, Some(&self.bridge)).await?;
+            self.routed.apply(nl.ns(), world, &self.bridge, true).await?;
             return Ok(BTreeMap::new());
         }
         // Only a complete success lets the next change take the short way above.
@@ -395,8 +395,8 @@ impl State {
         };
         // These rules come first, as they vouch for packets by the address of a container. Their failure does not keep
         // the others from being updated.
-        let routed_bridge = (routes || self.after_nat).then_some(bridge.name.as_str());
-        let routed = self.routed.apply(nl.ns(), world, routed_bridge).await;
+        let is_router = routes || self.after_nat;
+        let routed = self.routed.apply(nl.ns(), world, &bridge.name, is_router).await;
         let marked = self.marks.update(nl, world).await;
 
         let mut enforcer = match self.enforcer.take().or(self.preloaded.take()) {

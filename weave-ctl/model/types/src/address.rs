@@ -269,6 +269,27 @@ mod tests {
     use super::*;
 
     #[test]
+    #[allow(clippy::unwrap_used)]
+    fn networks_cover_a_range_of_either_family_exactly() {
+        for (first, last, expected) in [
+            (
+                "10.0.0.1",
+                "10.0.0.8",
+                "10.0.0.1/32 10.0.0.2/31 10.0.0.4/30 10.0.0.8/32",
+            ),
+            ("0.0.0.0", "255.255.255.255", "0.0.0.0/0"),
+            ("::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", "::/0"),
+            ("::2", "::4", "::2/127 ::4/128"),
+            ("10.0.0.2", "10.0.0.1", ""),
+        ] {
+            let networks = networks_in(&(first.parse().unwrap()..=last.parse().unwrap()));
+            let texts: Vec<String> = networks.iter().map(IpNetwork::to_string).collect();
+
+            assert_eq!(texts.join(" "), expected);
+        }
+    }
+
+    #[test]
     fn ranges_as_cidrs() {
         let cidrs = |start, end| {
             let cidrs = Range { start, end }.cidrs();

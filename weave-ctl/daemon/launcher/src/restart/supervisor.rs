@@ -5,6 +5,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::ExitStatus;
 use std::sync::Arc;
@@ -185,7 +186,9 @@ pub(crate) fn log(path: &Path) -> io::Result<(File, File)> {
     if fs::metadata(path).is_ok_and(|log| log.len() > MAX_LOG_LENGTH) {
         fs::rename(path, path.with_extension("log.old"))?;
     }
-    let log = File::options().create(true).append(true).open(path)?;
+
+    // The log names containers and their denied connections.
+    let log = File::options().create(true).append(true).mode(0o600).open(path)?;
     Ok((log.try_clone()?, log))
 }
 

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest as _, Sha256};
 
 use super::placement::RECORD;
+use super::project::quoted;
 use super::{Selection, dotenv};
 use crate::Failure;
 
@@ -96,6 +97,14 @@ impl Selection {
             .collect()
     }
 
+    /// Returns whether the project's own `.env` names its files, so that the user has not chosen them.
+    fn is_listed_by_project(&self) -> bool {
+        self.files.is_empty()
+            && self.env_file_origin() == dotenv::Origin::Project
+            && std::env::var_os(LIST).is_none()
+            && self.variable(LIST).is_some()
+    }
+
     /// Returns the files that the user has named.
     fn listed(&self) -> Vec<PathBuf> {
         if !self.files.is_empty() {
@@ -126,6 +135,35 @@ pub(super) struct Files {
 
 impl Files {
     pub fn find(selection: &Selection) -> Result<Self, Failure> {
+        let files = Self::select(selection)?;
+
+        if selection.is_listed_by_project() {
+            files.check_inside(&selection.base())?;
+        }
+
+        Ok(files)
+    }
+
+    /// Refuses a project whose `.env` would make weave write or remove files in another directory.
+    fn check_inside(&self, base: &Path) -> Result<(), Failure> {
+        let base = base.join(".").canonicalize().map_err(Failure::error)?;
+
+        for file in self.sources.first().into_iter().chain([&self.target]) {
+            let directory = file.with_file_name(".").canonicalize();
+
+            if directory.is_ok_and(|directory| !directory.starts_with(&base)) {
+                bail!(
+                    "{LIST} in the project's .env leads out of the project, to {}. If you trust that, repeat this command \
+                     with '--env-file .env'.",
+                    quoted(&file.to_string_lossy())
+                );
+            }
+        }
+
+        Ok(())
+    }
+
+    fn select(selection: &Selection) -> Result<Self, Failure> {
         let mut sources = selection.listed();
         if sources.is_empty() {
             return Self::beside(find_main(selection)?);

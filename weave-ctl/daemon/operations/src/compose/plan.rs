@@ -9,7 +9,7 @@ use weave_docker::plugin::options::{MTU, PLACED_PROJECT, STATIC_ADDRESSES, TRUST
 use weave_types::address::Cidr;
 use weave_types::network::{self, NetworkName};
 
-use super::project::{Network, Project, Services, join};
+use super::project::{Network, Project, Services, join, quoted};
 use crate::{Failure, Outcome};
 
 /// Docker's driver for the networks on weave.
@@ -99,11 +99,7 @@ impl Plan {
             } else if let Some(driver) = foreign {
                 plan.leave(key, driver);
             } else if let Err(reason) = plan.add(project, key, is_used, host) {
-                let text = format!(
-                    "The network {} cannot be on weave: {}",
-                    key.escape_debug(),
-                    reason.text
-                );
+                let text = format!("The network {} cannot be on weave: {}", quoted(key), reason.text);
                 if is_used {
                     refusals.push(text);
                 } else {
@@ -132,7 +128,9 @@ impl Plan {
 
     fn leave(&mut self, name: &str, driver: &str) {
         self.warnings.push(format!(
-            "The network {name} keeps its driver {driver}, so weave does not connect it across hosts."
+            "The network {} keeps its driver {}, so weave does not connect it across hosts.",
+            quoted(name),
+            quoted(driver)
         ));
     }
 
@@ -172,8 +170,9 @@ impl Plan {
         let subnet = check_subnets(&network.name, &subnets, host)?;
         if subnets != network.ipam.config {
             self.warnings.push(format!(
-                "The network {key} loses its own IPv6 subnet, and any static addresses in it. Containers have IPv6 addresses \
-                 if weave has the option ipv6."
+                "The network {} loses its own IPv6 subnet, and any static addresses in it. Containers have IPv6 addresses \
+                 if weave has the option ipv6.",
+                quoted(key)
             ));
         }
 
@@ -230,7 +229,7 @@ impl Plan {
             if given.enable_ipv6 && created.ipv6_subnet.is_none() {
                 self.warnings.push(format!(
                     "The network {} has no IPv6 on weave. That needs weave's option ipv6, and a subnet in its pool.",
-                    planned.key
+                    quoted(&planned.key)
                 ));
             }
 
@@ -255,7 +254,7 @@ impl Plan {
                 bail!(
                     "This version of Compose cannot override the network {}. Upgrade to 2.24.4 or later, or remove the \
                      network's ipam and enable_ipv6.",
-                    planned.key
+                    quoted(&planned.key)
                 );
             }
         }

@@ -113,9 +113,11 @@ async fn output(mut command: Command) -> Result<String, Failure> {
     };
     let output = output.map_err(|error| failure!("Cannot run Compose: {error}"))?;
     if !output.status.success() {
+        // With `${NAME:?TEXT}` the project writes a part of Compose's message, so each line is marked as a quotation.
+        let message = String::from_utf8_lossy(&output.stderr);
         bail!(
-            "Compose cannot read the project:\n{}",
-            String::from_utf8_lossy(&output.stderr)
+            "Compose cannot read the project:\n> {}",
+            message.trim_end().replace('\n', "\n> ")
         );
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())

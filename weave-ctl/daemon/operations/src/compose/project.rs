@@ -199,6 +199,18 @@ impl Project {
     }
 }
 
+/// Returns a name that the project has chosen, for a message. Unless it is a single word, it is quoted and shortened, so that it
+/// cannot pass for weave's own advice.
+pub(super) fn quoted(name: &str) -> String {
+    const MAX_CHARACTERS: usize = 80;
+
+    if name.chars().all(|c| c.is_alphanumeric() || "-_./:@".contains(c)) {
+        return name.to_owned();
+    }
+
+    format!("{:?}", name.chars().take(MAX_CHARACTERS).collect::<String>())
+}
+
 /// Joins names for a message.
 pub(super) fn join<'a>(names: impl IntoIterator<Item = &'a String>, separator: &str) -> String {
     Vec::from_iter(names.into_iter().map(String::as_str)).join(separator)

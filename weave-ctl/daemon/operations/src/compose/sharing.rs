@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::project::{Project, Service, Services, join};
+use super::project::{Project, Service, Services, join, quoted};
 
 /// Something that two services can share only on one host.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) fn ties(project: &Project, active: &Services, is_copied: impl Fn(&Pat
             {
                 ties.push(Tie {
                     services,
-                    shared: format!("the volume {source}"),
+                    shared: format!("the volume {}", quoted(source)),
                     is_volume: true,
                 });
             }

@@ -20,7 +20,7 @@ use crate::link::{Link, check_name};
 use crate::{Mac, NetError, Netlink};
 
 /// Link group of the bridges that weave has taken over. Firewall rules match it, so they need no names.
-pub(crate) const GROUP: u32 = 0x7768;
+pub const GROUP: u32 = 0x7768;
 /// Name prefix of a link's end in the weave bridge. The index of Docker's bridge follows.
 const WEAVE_END: &str = "vethwegw";
 /// The same for the end in Docker's bridge.

@@ -3,8 +3,9 @@
 use tokio::task::block_in_place;
 use weave_linux::firewall::managed::ManagedTable;
 use weave_linux::firewall::policy_table;
-use weave_linux::{NetError, Netns};
+use weave_linux::{NetError, Netns, named_bridge};
 use weave_policy::kubernetes::node_ports;
+use weave_policy::published::CheckedInterfaces;
 use weave_policy::world::World;
 use weave_policy::{netfilter, published, sandbox};
 
@@ -31,22 +32,28 @@ impl RoutedRules {
         }
     }
 
-    /// Installs the rules of a snapshot. `bridge` is the name of the weave bridge, if the host routes for it.
+    /// Installs the rules of a snapshot. `bridge` is the name of the weave bridge, and `is_router` says whether the host routes for it.
     pub(super) async fn apply(
         &mut self,
         ns: &Netns,
         world: &World,
-        bridge: Option<&str>,
+        bridge: &str,
+        is_router: bool,
     ) -> Result<(), NetError> {
         let write = if self.is_kubernetes {
             node_ports::chains
         } else {
             netfilter::chains
         };
+        let checked = CheckedInterfaces {
+            bridge,
+            gateway_group: named_bridge::GROUP,
+        };
+
         let parts = block_in_place(|| {
             [
-                bridge.and_then(|bridge| write(world, bridge)),
-                published::chains(world),
+                is_router.then(|| write(world, bridge)).flatten(),
+                published::chains(world, checked),
                 published::chain_for_other_hosts(world),
                 sandbox::chain(world),
                 sandbox::rate_chain(world),
