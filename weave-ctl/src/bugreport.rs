@@ -46,7 +46,7 @@ pub(super) async fn bugreport(args: BugreportArgs, env: &Env) -> Outcome {
         io::stdout().write_all(&report.archive).map_err(failed)?;
         io::stdout().flush().map_err(failed)?;
     } else {
-        create(&path, &report.archive).map_err(failed)?;
+        create_private(&path, &report.archive).map_err(failed)?;
         out(&format!("{}\n", path.display()));
     }
     note("The archive shows names, addresses and firewall rules. Review it before you share it.");
@@ -59,7 +59,7 @@ fn default_name() -> PathBuf {
 }
 
 /// Writes a private file. It must be new, because another user may have left a link under its name.
-fn create(path: &Path, content: &[u8]) -> io::Result<()> {
+pub(crate) fn create_private(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = File::options()
         .write(true)
         .create_new(true)

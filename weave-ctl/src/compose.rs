@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use weave_operations::compose::{Choice, Selection, Services, Setup, setup, undo};
+use weave_compose::{Choice, Selection, Services, Setup, SetupRequest, setup, undo};
 
 use crate::{Env, Outcome, note, out, shell};
 
@@ -28,7 +28,7 @@ enum Action {
 
 #[derive(Debug, clap::Args)]
 struct SetupArgs {
-    /// Services that run on this host; without any, the last choice stays
+    /// Services that run on this host; without any, those of x-weave.hosts, or else the last choice
     #[arg(value_name = "SERVICE", group = "choice")]
     services: Vec<String>,
     /// Run all services on this host, even if they also run on others
@@ -37,11 +37,31 @@ struct SetupArgs {
     /// Run no service on this host
     #[arg(long, group = "choice")]
     none: bool,
+    /// This host's line in x-weave.hosts, if that doesn't have the host's name
+    #[arg(long, group = "choice")]
+    host: Option<String>,
+    #[command(flatten)]
+    volumes: VolumeArgs,
     #[command(flatten)]
     project: ProjectArgs,
 }
 
+#[derive(Debug, clap::Args)]
+struct VolumeArgs {
+    /// Let these services move or get a replica, although their volumes don't follow
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',')]
+    new_volumes: Vec<String>,
+}
+
 impl SetupArgs {
+    fn request(&self) -> SetupRequest {
+        SetupRequest {
+            choice: self.choice(),
+            host: self.host.clone(),
+            new_volumes: self.volumes.new_volumes.iter().cloned().collect(),
+        }
+    }
+
     fn choice(&self) -> Option<Choice> {
         if self.all {
             return Some(Choice::All);
@@ -82,8 +102,8 @@ impl ProjectArgs {
 pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
     match args.action {
         Action::Setup(after) => {
-            let choice = after.choice();
-            let done = setup(&args.project.followed_by(after.project), choice, env).await?;
+            let request = after.request();
+            let done = setup(&args.project.followed_by(after.project), request, env).await?;
             for warning in &done.warnings {
                 note(&format!("WARNING: {warning}"));
             }
@@ -94,10 +114,9 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
             if removed.is_empty() {
                 out("The project has no file of weave, so there is nothing to undo.\n");
             } else {
-                out(&format!("Removed {}.\n", removed.join(" and ")));
+                out(&format!("Removed {}.\n", removed.join(", ")));
                 out(
-                    "Next: 'docker compose down', if the project is still up. After that, 'up' starts all services on this host, without weave: policies and \
-                     the label weave.egress no longer restrict them.\n",
+                    "'docker compose up' now starts all services on this host, without weave. Policies no longer restrict them.\n",
                 );
             }
         }
@@ -114,16 +133,13 @@ fn list(names: &Services) -> String {
 
 fn describe(done: &Setup) -> String {
     let compose = Vec::from_iter(done.compose.iter().map(|word| shell::quote(word))).join(" ");
-    let mut text = match (&done.file, &done.env_file) {
-        (Some(file), None) => format!("Wrote {}.\n", file.display()),
-        (Some(file), Some(env_file)) => format!(
-            "Wrote {}, and a line in {} that loads it. Run Compose in the project's directory, not below it.\n",
-            file.display(),
-            env_file.display()
+    let mut text = match &done.file {
+        Some(file) if done.is_env_file => format!(
+            "Wrote a line in {}, which is the same on all hosts. Run Compose in the project's directory, not below it.\n",
+            file.display()
         ),
-        (None, _) => {
-            "The project has no network of its own to put on weave, so it needs no file.\n".to_owned()
-        }
+        Some(file) => format!("Wrote {}, which is the same on all hosts.\n", file.display()),
+        None => "Saved this host's placement.\n".to_owned(),
     };
     if !done.networks.is_empty() {
         text += &format!("  Networks on weave: {}\n", done.networks.join(", "));
@@ -135,11 +151,6 @@ fn describe(done: &Setup) -> String {
     if !done.groups.is_empty() {
         text += "Services that must stay together, because they share volumes or namespaces:\n";
         text.extend(done.groups.iter().map(|group| format!("  {}\n", list(group))));
-    }
-    if done.needs_down {
-        text += &format!(
-            "Docker still has the project's old networks. Remove them first; named volumes stay:\n  {compose} down\n"
-        );
     }
     text += "Next:\n";
     text.extend(

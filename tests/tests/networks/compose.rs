@@ -82,14 +82,18 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
             &["db (on h1)", "compose setup built sidecar web"],
         )?;
 
-        // The choice and the user's override file both stay, and no command starts a second database.
-        let script = "weave-ctl compose setup web >/dev/null; weave-ctl compose setup";
-        expect(two, script, &["compose.weave.yaml", "docker compose down"])?;
+        expect(two, "! weave-ctl compose setup web", &["--new-volumes db"])?;
         expect(
             two,
-            "docker compose down; docker compose up -d --wait; docker compose restart",
-            &[],
+            "! weave-ctl compose setup --new-volumes db web",
+            &["docker compose -p shop down"],
         )?;
+
+        // The choice and the user's override file both stay, and no command starts a second database.
+        let script =
+            "docker compose down; weave-ctl compose setup --new-volumes db web; weave-ctl compose setup";
+        expect(two, script, &["a line in .env"])?;
+        expect(two, "docker compose up -d --wait; docker compose restart", &[])?;
         let script = "docker compose run --rm -T web sh -c 'busybox hostname; ping -c1 -w20 db'";
         expect(two, script, &["mine"])?;
         expect(
@@ -112,11 +116,11 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
         expect(
             one,
             "! docker compose -p staging up -d",
-            &["its own 'weave compose setup'"],
+            &["staging/written-by-weave-compose-setup"],
         )?;
         expect(
-            one,
-            "! weave-ctl compose -p staging setup db",
+            two,
+            "! weave-ctl compose -p staging setup web",
             &["set up for the project shop"],
         )?;
         write_file(one, "staging", "compose.yaml", FILE)?;
@@ -137,10 +141,11 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
         )?;
 
         // The database moves.
+        expect(two, "! weave-ctl compose setup db", &["Volumes don't follow"])?;
         expect(
             two,
-            "weave-ctl compose setup db; docker compose up -d",
-            &["Volumes don't follow"],
+            "weave-ctl compose setup --new-volumes db db; docker compose up -d",
+            &[],
         )?;
         wait_output(one, "weave-ctl doctor --json", &["volume-split", "shop_data"])?;
         expect(
@@ -148,18 +153,102 @@ fn setup_places_a_project_and_doctor_finds_what_bypasses_it() {
             "weave-ctl compose setup db debug; docker compose up -d debug",
             &[],
         )?;
-        expect(one, "weave-ctl compose setup --none; docker compose up -d", &[])?;
+        expect(one, "! weave-ctl compose setup --none", &["leave data behind"])?;
+        expect(
+            one,
+            "weave-ctl compose setup --none --new-volumes db; docker compose up -d",
+            &[],
+        )?;
         ensure!(one.sh("docker ps --all --format '{{.Names}}'")?.trim() == "staging-db-1");
 
         let left = in_project(
             two,
             "shop",
-            "weave-ctl compose undo >&2; ls -A; cat compose.override.yaml",
+            "{ docker compose down; weave-ctl compose undo; } >&2; ls -A; cat compose.override.yaml",
         )?;
         ensure!(
             left == format!("compose.override.yaml\ncompose.yaml\n{OWN_OVERRIDE}"),
             "{left}"
         );
         Ok(())
+    });
+}
+
+const PLACED: &str = "
+x-box: &box {image: box, command: sleep 1000, stop_signal: SIGKILL}
+services:
+  db: {<<: *box, volumes: ['data:/data']}
+  web: {<<: *box, depends_on: [db]}
+volumes:
+  data: {}
+x-weave:
+  hosts: {h1: [db], h2: [web]}
+";
+
+fn running(engine: &Engine<'_>) -> Result<String> {
+    Ok(engine
+        .sh("docker ps --format '{{.Names}} {{.ID}}'")?
+        .trim()
+        .to_owned())
+}
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn a_placed_project_is_safe_to_copy_and_to_run_with_its_own_file() {
+    Plan::mesh(3).test("copied", |lab| {
+        let engines = start_engines(&lab.hosts()[..2])?;
+        let (one, two) = (&engines[0], &engines[1]);
+        create_cluster(lab.host(3)?, &engines)?;
+
+        write_file(one, "shop", "compose.yaml", PLACED)?;
+        expect(one, "weave-ctl compose setup; docker compose up -d", &[])?;
+        ensure!(running(one)?.starts_with("shop-db-1"));
+
+        // A copy starts nothing before `setup`, and the host's own services after it.
+        let written = in_project(one, "shop", "cat compose.override.yaml")?;
+        write_file(two, "shop", "compose.yaml", PLACED)?;
+        write_file(two, "shop", "compose.override.yaml", &written)?;
+        expect(two, "! docker compose up -d", &["written-by-weave-compose-setup"])?;
+        ensure!(running(two)?.is_empty());
+
+        expect(two, "weave-ctl compose setup; docker compose up -d", &[])?;
+        ensure!(in_project(two, "shop", "cat compose.override.yaml")? == written);
+
+        // A script with -f leaves the running service on weave, and starts no second database.
+        let before = running(two)?;
+        expect(
+            two,
+            "! docker compose -f compose.yaml up -d",
+            &["belongs on another host"],
+        )?;
+        expect(two, "docker compose exec -T web ping -c1 -w20 db", &[])?;
+        ensure!(running(two)? == before);
+
+        // Neither does it after taking the project down, nor with `run`.
+        let script = "docker compose -f compose.yaml down; ! docker compose -f compose.yaml run -d db";
+        expect(two, script, &["belongs on another host"])?;
+
+        // Another file with variables still replaces `.env`.
+        write_file(
+            two,
+            "shop",
+            "compose.yaml",
+            &PLACED.replace("1000", "${TIME-1000}"),
+        )?;
+        let script = "echo TIME=7 >.env; touch other.env; docker compose --env-file other.env config";
+        expect(two, script, &["1000"])?;
+
+        // Edits don't pass in silence.
+        let edited = PLACED.replace("services:\n", "services:\n  cache: *box\n");
+        write_file(two, "shop", "compose.yaml", &edited)?;
+        expect(two, "! weave-ctl compose setup", &["No host would run cache"])?;
+
+        write_file(
+            two,
+            "shop",
+            "compose.yaml",
+            &PLACED.replace("[web]}", "[web, db]}"),
+        )?;
+        expect(two, "! weave-ctl compose setup", &["--new-volumes db"])
     });
 }

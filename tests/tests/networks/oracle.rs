@@ -18,7 +18,7 @@ use weave_tests::lab::{Host, Plan, Underlay, netns};
 use weave_tests::process::{Fatal, wait_for};
 use weave_tests::weave_net::migrate_cluster;
 
-use matrix::{Deployment, OUTSIDE_PORT};
+use matrix::{Deployment, Fact, OUTSIDE_PORT};
 use scenario::{HOSTS, PREFIX, Project, Scenario};
 
 /// Selects other seeds: numbers and ranges, such as `7,20-29`.
@@ -111,16 +111,39 @@ fn remove_projects(engine: &Engine<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Removes the lookups in which weave differs on purpose: where the bridges answer with another project's container, and weave has
+/// preferred the client's own project. `measured` has the facts of the bridges, and then those of weave.
+fn ignore_preferred_names(measured: &mut [BTreeSet<Fact>]) {
+    let lookups = |facts: &BTreeSet<Fact>, is_foreign: bool| -> BTreeSet<String> {
+        let answers = facts.iter().filter_map(|fact| fact.answer.as_ref());
+        let selected = answers.filter(|answer| answer.is_of_other_project == is_foreign);
+        selected.map(|answer| answer.lookup.clone()).collect()
+    };
+
+    let only_own_on_weave = &lookups(&measured[1], false) - &lookups(&measured[1], true);
+    let preferred = &lookups(&measured[0], true) & &only_own_on_weave;
+
+    for facts in measured {
+        facts.retain(|fact| {
+            fact.answer
+                .as_ref()
+                .is_none_or(|answer| !preferred.contains(&answer.lookup))
+        });
+    }
+}
+
 /// Waits until both deployments agree. Names may take a moment to spread, but a leak between networks fails at once.
 fn wait_agreement(bridges: &Deployment, weave: &Deployment, scenario: &Scenario) -> Result<()> {
     let mut next_window = FIRST_WINDOW;
     wait_for("weave to agree with Docker's bridges", SETTLE_TIMEOUT, || {
         let window = next_window;
         next_window = LONGEST_WINDOW.min(2 * window);
-        let measured = in_parallel(
+        let mut measured = in_parallel(
             [("on bridges", bridges), ("on weave", weave)],
             |(place, deployment)| deployment.measure(scenario, window).context(place),
         )?;
+        ignore_preferred_names(&mut measured);
+
         let mut diff = String::new();
         let mut has_leak = false;
         for fact in measured[0].symmetric_difference(&measured[1]) {
@@ -201,6 +224,14 @@ fn compare_with_docker(name: &str, set_up: fn(&Host, &[Engine<'_>]) -> Result<()
         let mut engines = start_engines(hosts)?;
         serve_outside(outside, &engines)?;
         set_up(admin, &engines[..HOSTS])?;
+
+        // On bridges, an alias hides the outside name. A member's does so only with a grant.
+        for member in &hosts[..HOSTS] {
+            admin
+                .weave(&["grant", &member.name(), "--domain", dns::OUTSIDE_NAME])?
+                .ok()?;
+        }
+
         for batch in scenarios.chunks(BATCH) {
             in_parallel(&engines, remove_projects)?;
             start(&engines, batch)?;

@@ -199,6 +199,10 @@ fn a_forged_source_passes_no_policy_at_a_published_port() {
         let web = site.run("web", "--net=weave")?;
         let neighbour = site.run("neighbour", "--net=weave")?;
         let on_docker0 = site.run("plain", "")?;
+        let target = SocketAddr::new(site.address_of("db", "weave")?, 5000);
+        host.weave(&["service", "export", "5002/udp", &target.to_string()])?
+            .ok()?;
+        host.weave(&["expose"])?.ok()?;
 
         let from_web = json!({"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]});
         apply(lab.admin()?, &[network_policy("db", "db", from_web)])?;
@@ -206,6 +210,7 @@ fn a_forged_source_passes_no_policy_at_a_published_port() {
 
         let server = netns::inside(&db.netns, || Ok(UdpSocket::bind("0.0.0.0:5000")?))?;
         let frontend = SocketAddr::new(host.address(), 5000);
+        let export = SocketAddr::new(host.address(), 5002);
         let outbound = netns::inside(&web.netns, || {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             socket.connect(frontend)?;
@@ -214,15 +219,23 @@ fn a_forged_source_passes_no_policy_at_a_published_port() {
 
         for forger in [&neighbour.netns, &on_docker0.netns, site.outside.netns()] {
             for source in [site.address_of("web", "weave")?, outbound] {
-                netns::send_as(
-                    forger,
-                    source,
-                    frontend,
-                    format!("{forger} as {source}").as_bytes(),
-                )?;
+                for destination in [frontend, export] {
+                    let text = format!("{forger} as {source} to {destination}");
+                    netns::send_as(forger, source, destination, text.as_bytes())?;
+                }
             }
         }
-        netns::send_as(&web.netns, outbound, frontend, b"honest")?;
+
+        // A frame that the bridge floods must not reach the export with the host's address as its source.
+        let script = format!(
+            "ip route add {0} dev ethwe0; ip neighbour add {0} lladdr ff:ff:ff:ff:ff:ff dev ethwe0",
+            host.address()
+        );
+        netns::run_in(&neighbour.netns, &["sh", "-ec", &script])?.ok()?;
+        let own = site.address_of("neighbour", "weave")?;
+        netns::send_as(&neighbour.netns, own, export, b"a flooded frame")?;
+
+        netns::send_as(&web.netns, outbound, export, b"honest")?;
 
         let mut buffer = [0; 100];
         server.set_read_timeout(Some(LIMIT))?;
@@ -230,6 +243,46 @@ fn a_forged_source_passes_no_policy_at_a_published_port() {
         let first = String::from_utf8_lossy(&buffer[..length]);
 
         ensure!(first == "honest", "db has got a datagram from {first}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn expose_opens_nothing_to_an_internal_bridge() {
+    plan(1).test("pol-internal", |lab| {
+        let site = Site::start(lab)?;
+        site.engine.host().weave(&["expose"])?.ok()?;
+        site.engine
+            .sh("docker network create --internal --subnet 172.30.0.0/24 closed")?;
+        site.engine
+            .sh("docker network create --subnet 172.30.1.0/24 open")?;
+
+        let db = site.run("db", "--net=weave")?;
+        let closed = site.run("closed", "--net=closed")?;
+        let open = site.run("open", "--net=open")?;
+        let server = netns::inside(&db.netns, || Ok(UdpSocket::bind("0.0.0.0:5000")?))?;
+        let target = SocketAddr::new(site.address_of("db", "weave")?, 5000);
+
+        // With raw sockets, a container needs no route.
+        netns::run_in(
+            &closed.netns,
+            &["ip", "route", "replace", "default", "via", "172.30.0.1"],
+        )?
+        .ok()?;
+        netns::send_as(
+            &closed.netns,
+            site.address_of("closed", "closed")?,
+            target,
+            b"closed",
+        )?;
+        netns::send_as(&open.netns, site.address_of("open", "open")?, target, b"open")?;
+
+        let mut buffer = [0; 100];
+        server.set_read_timeout(Some(LIMIT))?;
+        let length = server.recv(&mut buffer)?;
+
+        ensure!(buffer[..length] == *b"open", "the internal bridge reaches db");
         Ok(())
     });
 }

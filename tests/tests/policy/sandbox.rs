@@ -142,13 +142,14 @@ fn the_tools_take_a_name_for_what_the_source_gets() {
             .into_iter()
             .collect::<Result<Vec<_>>>()?;
         let label =
-            format!("--cap-drop=NET_RAW --label=weave.egress=wiki.example.com:443,mail.example.com:443,example.org:443,cache:80,{OTHER}:443");
+            format!("--label=weave.egress=wiki.example.com:443,mail.example.com:443,example.org:443,cache:80,{OTHER}:443");
         let hosts = format!("--add-host=db:{OTHER}");
         site.engine.run_with(
             "box",
             &[
                 "--name=box",
                 "--net=weave",
+                "--cap-drop=NET_RAW",
                 "--dns-search=example.com",
                 &label,
                 &hosts,
@@ -460,7 +461,11 @@ fn a_sandbox_does_not_reach_a_server_that_takes_port_53_of_its_host() {
             ],
         )?;
         engine.attach("box")?;
-        engine.wait_ping("box", "db.weave.local")?;
+        wait_for("the sandbox's name", LIMIT, || {
+            engine
+                .sh("docker exec box busybox nslookup -type=a db.weave.local")
+                .map(Some)
+        })?;
 
         engine.weave(&["stop"])?.ok()?;
         let _server = Server::start(host.netns(), 53, "server")?;

@@ -1,12 +1,10 @@
 //! `weave map`: serves a read-only page of the cluster, or writes it as one file.
 
-use std::fs::{File, Permissions};
-use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
+use std::{fs, io};
 
 use axum::Router;
 use axum::http::StatusCode;
@@ -58,23 +56,18 @@ fn page(snapshot: &str) -> String {
     page.replacen("SNAPSHOT", &weave_api_types::escape_html(snapshot), 1)
 }
 
-/// Writes a file that only its owner can read, because a snapshot shows all flows of the cluster.
+/// Writes a file that only this user can read, because a snapshot shows all flows of the cluster.
 fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    const MODE: u32 = 0o600;
-
-    let mut file = File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(MODE)
-        .open(path)?;
-
-    // An earlier file keeps its mode, and the path may also be a device such as /dev/stdout.
-    if file.metadata()?.is_file() {
-        file.set_permissions(Permissions::from_mode(MODE))?;
+    if path.starts_with("/dev") {
+        return fs::write(path, text);
     }
 
-    file.write_all(text.as_bytes())
+    // An earlier file may belong to another user, or be a link that has come with a project.
+    if path.symlink_metadata().is_ok() {
+        fs::remove_file(path)?;
+    }
+
+    crate::bugreport::create_private(path, text.as_bytes())
 }
 
 pub(crate) async fn map(args: MapArgs, env: &Env) -> Outcome {

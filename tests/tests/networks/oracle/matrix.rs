@@ -28,6 +28,16 @@ pub struct Fact {
     pub text: String,
     /// It concerns a network that the container is not on.
     pub crosses_networks: bool,
+    /// Set if the fact is that a name leads to a container.
+    pub answer: Option<NameAnswer>,
+}
+
+/// Container in the answer to a DNS query.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct NameAnswer {
+    /// The client, and the name that it has asked for.
+    pub lookup: String,
+    pub is_of_other_project: bool,
 }
 
 struct Container {
@@ -89,6 +99,7 @@ impl Container {
         Fact {
             text: format!("{} {what}", self.name),
             crosses_networks: false,
+            answer: None,
         }
     }
 
@@ -101,6 +112,7 @@ impl Container {
         Fact {
             text: format!("{} {what} {} on {network}", self.name, other.name),
             crosses_networks: !self.is_on(network),
+            answer: None,
         }
     }
 
@@ -242,7 +254,13 @@ impl Deployment {
             .iter()
             .find(|other| other.networks.contains_key(&address))
         {
-            Some(owner) => asker.observes_at(&what, owner, address),
+            Some(owner) => Fact {
+                answer: Some(NameAnswer {
+                    lookup: format!("{} {name}", asker.name),
+                    is_of_other_project: owner.project != asker.project,
+                }),
+                ..asker.observes_at(&what, owner, address)
+            },
             None => asker.observes(&format!("{what} {address}")),
         }
     }

@@ -214,7 +214,7 @@ fn a_sandbox_that_is_started_again_without_weave_is_cut_off() {
         let engine = &site.engine;
         let other = format!("{OTHER}:443");
         site.run("box", &format!("--net=weave {LABEL}"))?;
-        site.wait_printed("doctor", &["sandbox box"])?;
+        site.wait_connects("box", "example.org:443")?;
         engine.sh("docker network connect bridge box; docker kill box")?;
         engine.sh("docker network disconnect weave box; docker start box")?;
         site.wait_printed("doctor", &["box is cut off"])?;
@@ -250,7 +250,7 @@ fn a_sandbox_that_weave_cannot_confine_is_refused_cut_off_or_stopped() {
             ),
         ] {
             let printed = engine.sh(&format!(
-                "docker run --rm {options} -l weave.egress= box echo started 2>&1 || true"
+                "docker run --rm {options} -l weave.egress= box sh -c 'echo started' 2>&1 || true"
             ))?;
             ensure!(
                 printed.contains(advice) && !printed.contains("started\n"),
@@ -267,6 +267,14 @@ fn a_sandbox_that_weave_cannot_confine_is_refused_cut_off_or_stopped() {
         })?;
         reach(&witness.netns, &other)?;
         check_closed(&forgotten.netns, &[&other])?;
+
+        // Neither a detachment nor a later network opens a sandbox.
+        let bare = site.run("bare", &format!("--net=none {LABEL}"))?;
+        engine.sh("weave-ctl attach forgotten; weave-ctl detach forgotten")?;
+        engine.sh("docker network disconnect none bare; docker network connect bridge bare")?;
+        check_closed(&forgotten.netns, &[&other])?;
+        check_closed(&bare.netns, &[&other])?;
+        site.wait_printed("doctor", &["bare is cut off"])?;
 
         for (name, options, advice) in [
             ("raw", "-l weave.egress=".to_owned(), "--cap-drop=NET_RAW"),

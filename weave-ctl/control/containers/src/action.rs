@@ -103,8 +103,8 @@ pub enum Refusal {
     EngineTooOld(String),
     /// Name of a Compose service.
     #[error(
-        "the service {0:?} is new, and would start on every host. Run 'weave compose setup' to keep your choice of services, or \
-         'weave compose setup SERVICE...' with all services that belong here"
+        "the service {0:?} is new, or belongs on another host. After an edit, run 'weave compose setup'. \
+         With -f, leave the service out, or add --no-deps"
     )]
     Unplaced(String),
     #[error("Docker has removed the container's interface while weave was preparing it; try again")]

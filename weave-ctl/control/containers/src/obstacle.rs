@@ -19,6 +19,12 @@ pub enum SandboxObstacle {
          with --net=weave"
     )]
     SharedNetwork,
+    /// A container can enter the network namespace of the processes that it sees, or trace them.
+    #[error(
+        "a container with the label weave.egress cannot share the processes of the host or of another container: create it \
+         without --pid"
+    )]
+    SharedProcesses,
     /// Name of the OCI runtime. gVisor and virtual machines have their own network stacks, which skip the rules inside the
     /// container's namespace.
     #[error(

@@ -134,8 +134,6 @@ pub struct ContainerNetwork {
     pub has_lost_endpoint: bool,
     /// Whether it is connected to any Docker network but `none`.
     pub has_docker_network: bool,
-    /// Whether it was created with `--network none`.
-    pub starts_without_network: bool,
     /// Whether the API proxy or `weave attach` has attached it, in this run or an earlier one.
     pub has_attachment: bool,
     /// Whether it has a guard, but no interface of weave any more.
@@ -165,8 +163,8 @@ impl<'a> Assessment<'a> {
             network.endpoints.is_empty() && !network.has_attachment && !container.waits_for_weave;
         let has_left = runs_without_weave && saved.passes_restriction_to(container.pid);
 
-        let is_open_sandbox =
-            network.is_unguarded_sandbox && network.endpoints.is_empty() && !network.starts_without_network;
+        // That includes a sandbox without any network, so that an interface which Docker adds later is closed from the start.
+        let is_open_sandbox = network.is_unguarded_sandbox && network.endpoints.is_empty();
         let needs_closing = container.obstacle.is_none() && (has_left || is_open_sandbox);
 
         Self {
@@ -192,7 +190,7 @@ impl<'a> Assessment<'a> {
 
         let gets_attached = network.has_attachment || container.waits_for_weave;
         if container.is_sandbox {
-            return !gets_attached && !network.starts_without_network;
+            return !gets_attached && network.has_docker_network;
         }
 
         self.needs_closing || network.has_abandoned_guard

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use weave_mesh::reconcile::hash;
 
 use crate::entry::NameScope;
+use crate::former::FormerNames;
+use crate::resolve::{spells, splits};
 use crate::search::SearchList;
 use crate::zone::wire;
 
@@ -41,6 +43,8 @@ pub struct Container {
     /// ID that all descriptions of one container share; empty if it is unknown.
     pub id: String,
     pub scope: NameScope,
+    /// Names and aliases of its project's services, whether or not they run.
+    pub project_names: Vec<String>,
     /// Addresses of the interface.
     pub attached: Vec<IpAddr>,
     /// Docker networks.
@@ -87,6 +91,8 @@ pub struct Containers {
     /// Containers with the position of the membership, by lower-cased name in wire format.
     by_name: HashMap<Box<[u8]>, Vec<(u64, usize)>>,
     by_id: HashMap<String, Vec<u64>>,
+    /// Names that containers have had on Docker's networks.
+    pub(crate) former_names: FormerNames,
     /// Interfaces whose names are not registered yet, each with an address and the time of its creation.
     undescribed: HashMap<u64, (IpAddr, Instant)>,
 }
@@ -132,6 +138,7 @@ impl Containers {
             }
             for (name, _) in old.names() {
                 unlist(&mut self.by_name, &name, |(other, _)| *other == key);
+                self.former_names.insert(&old.scope, &name);
             }
             unlist(&mut self.by_id, &old.id, |other| *other == key);
         }
@@ -244,10 +251,25 @@ impl Containers {
         recent.map(|(address, _)| *address)
     }
 
-    /// Returns whether Docker knows any container by a lower-cased name, in wire format without the final zero.
+    /// Returns whether Docker knows any container by a lower-cased name, in wire format without the final zero. Docker also
+    /// accepts the form `NAME.NETWORK`.
     #[must_use]
     pub fn has_name(&self, head: &[u8]) -> bool {
-        self.by_name.contains_key([head, &[0]].concat().as_slice())
+        let is_qualified_name = splits(head)
+            .into_iter()
+            .any(|(name, suffix)| self.networks_with(name).any(|network| spells(suffix, network)));
+
+        is_qualified_name || self.networks_with(head).next().is_some()
+    }
+
+    /// Returns the Docker networks on which a container has a name, which is given as for [`Self::has_name`].
+    fn networks_with(&self, head: &[u8]) -> impl Iterator<Item = &str> {
+        let holders = self.by_name.get([head, &[0]].concat().as_slice());
+
+        holders.into_iter().flatten().filter_map(|(key, position)| {
+            let membership = self.all.get(key)?.networks.get(*position)?;
+            Some(membership.network.as_str())
+        })
     }
 
     /// Returns the addresses of a lower-cased name, in wire format without the final zero, on a network of another driver.

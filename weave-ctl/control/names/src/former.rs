@@ -15,7 +15,7 @@ const MAX_SCOPES: usize = 256;
 /// Maximum number of names of one project. Each has its own limit, so that none can push out the names of another.
 const MAX_NAMES: usize = 256;
 
-/// Time at which a project has lost each name, which is in wire format and in lower case.
+/// Time at which a project has lost each name. Names are in wire format and in lower case, with their final zero.
 type LossTimes = BTreeMap<Box<[u8]>, Instant>;
 
 /// Former names of all projects.

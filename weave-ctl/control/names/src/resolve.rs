@@ -68,7 +68,7 @@ fn is_single_label(head: &[u8]) -> bool {
 }
 
 /// Returns the ways to divide a head into a name and a suffix, the shortest suffix first.
-fn splits(head: &[u8]) -> Vec<(&[u8], &[u8])> {
+pub(crate) fn splits(head: &[u8]) -> Vec<(&[u8], &[u8])> {
     let mut all = Vec::new();
     let mut at = 0;
     while let Some(length) = head.get(at) {
@@ -82,7 +82,7 @@ fn splits(head: &[u8]) -> Vec<(&[u8], &[u8])> {
 }
 
 /// Returns whether a head spells a text, in any letter case.
-fn spells(mut head: &[u8], text: &str) -> bool {
+pub(crate) fn spells(mut head: &[u8], text: &str) -> bool {
     for label in text.split('.') {
         let Some(([length, letters @ ..], rest)) = head.split_at_checked(label.len() + 1) else {
             return false;
@@ -175,20 +175,38 @@ impl<'a> Search<'a> {
     fn admits(&self, head: &[u8], answer: &Answer) -> bool {
         if let Some(view) = self.view
             && ![view.scope, &NameScope::WeaveNet].contains(&&answer.scope)
+            && (self.projects == Projects::Own || self.is_usurper(head, answer, view))
         {
-            // While the asker's own service restarts, its clients must not end up on a host that may not run it.
-            let is_usurper = self.zone.is_from_scoped_host(answer)
-                && self
-                    .zone
-                    .former_names
-                    .contains(view.scope, &[head, self.wanted.domain].concat());
-
-            if self.projects == Projects::Own || is_usurper {
-                return false;
-            }
+            return false;
         }
 
         !self.yields_to_outside(answer) && (is_single_label(head) || self.admits_dotted(head, answer))
+    }
+
+    /// Returns whether a host with a scope offers a name that the asker's project has a use for. While that project's own service
+    /// is down, its clients must not end up on a host that may not run it.
+    fn is_usurper(&self, head: &[u8], answer: &Answer, view: &View<'_>) -> bool {
+        if !self.zone.is_from_scoped_host(answer) {
+            return false;
+        }
+
+        let mut links = view.places.iter().flat_map(|place| place.links);
+        let is_link_alias = links.any(|link| spells(head, &link.alias) && !spells(head, &link.target));
+        let is_declared = view.project_names.iter().any(|name| spells(head, name));
+
+        is_link_alias || is_declared || self.was_in_project(head, view.scope)
+    }
+
+    /// Returns whether a project has recently had a name, in the cluster or on a bridge of this host.
+    fn was_in_project(&self, head: &[u8], scope: &NameScope) -> bool {
+        let zone = self.zone;
+
+        zone.former_names
+            .contains(scope, &[head, self.wanted.domain].concat())
+            || zone
+                .containers
+                .former_names
+                .contains(scope, &[head, &[0]].concat())
     }
 
     fn yields_to_outside(&self, answer: &Answer) -> bool {
@@ -258,15 +276,13 @@ impl<'a> Search<'a> {
     fn on_first(&mut self, head: &[u8], places: &[Place<'_>], scope: &NameScope) -> bool {
         const ORDER: [Projects; 2] = [Projects::Own, Projects::All];
 
-        for place in places {
-            // The last link counts, as in Docker. Compose lists those to local replicas before that to the service.
-            let Some(link) = place.links.iter().rfind(|link| spells(head, &link.alias)) else {
-                continue;
-            };
+        for projects in ORDER {
+            self.projects = projects;
 
-            for projects in ORDER {
-                self.projects = projects;
-                if self.through(link, place, scope) {
+            for place in places {
+                // The last link counts, as in Docker. Compose lists those to local replicas before that to the service.
+                let link = place.links.iter().rfind(|link| spells(head, &link.alias));
+                if link.is_some_and(|link| self.through(link, place, scope)) {
                     return true;
                 }
             }
@@ -664,7 +680,9 @@ impl Zone {
         a == b || id(a).is_some() && id(a) == id(b)
     }
 
-    fn is_from_scoped_host(&self, answer: &Answer) -> bool {
+    /// Returns whether an answer comes from another host that is limited to some projects.
+    #[must_use]
+    pub fn is_from_scoped_host(&self, answer: &Answer) -> bool {
         let origin = self
             .members
             .as_ref()

@@ -72,6 +72,7 @@ fn zone() -> Zone {
             search: None,
             id: id.to_owned(),
             scope: NameScope::of("shop"),
+            project_names: Vec::new(),
             attached: vec![ip(end)],
             networks: Vec::new(),
         };
@@ -240,6 +241,39 @@ fn a_link_to_a_service_leads_to_no_other_container_with_its_name() {
     assert_eq!(ask(&zone, "docker", "database"), "Foreign");
     add(&mut zone, "db", "1.31", "shop", &format!("{BACK}#service"));
     assert_eq!(ask(&zone, "docker", "database"), "1.31");
+}
+
+#[test]
+fn a_link_leads_into_the_own_project_on_whichever_network_that_is() {
+    for (own, own_network, foreign, foreign_network) in
+        [("1.30", BACK, "2.30", FRONT), ("2.30", FRONT, "1.30", BACK)]
+    {
+        let mut zone = zone();
+        add(&mut zone, "shop-db-1", own, "shop", own_network);
+        add(&mut zone, "shop-db-1", foreign, "wiki", foreign_network);
+
+        // Compose gives the same links to each network.
+        let membership = |network: &str, end: &str| Membership {
+            network: network.to_owned(),
+            addresses: vec![ip(end)],
+            links: vec![Link {
+                alias: "shop-db-1".to_owned(),
+                target: "shop-db-1".to_owned(),
+                is_service: false,
+            }],
+            is_weave: true,
+            ..Membership::default()
+        };
+        let described = Container {
+            id: "b".to_owned(),
+            scope: NameScope::of("shop"),
+            networks: vec![membership("back", "1.8"), membership("Front.x", "2.8")],
+            ..Container::default()
+        };
+        zone.containers.set("docker", Some(described));
+
+        assert_eq!(ask(&zone, "docker", "shop-db-1"), own);
+    }
 }
 
 #[test]

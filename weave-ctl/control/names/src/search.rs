@@ -126,6 +126,14 @@ impl OutsideName {
             is_presumed: top_level.is_some_and(|label| label != "local" && is_public_suffix(label)),
         }
     }
+
+    /// Returns whether the name stands for the client or its host, although no DNS server has it (RFC 6761 section 6.3).
+    #[must_use]
+    pub fn is_reserved(&self) -> bool {
+        ["localhost", "docker.internal", "containers.internal"]
+            .into_iter()
+            .any(|domain| self.name == domain || strip_domain(&self.name, domain).is_some())
+    }
 }
 
 impl Zone {

@@ -76,6 +76,8 @@ fn network_at(zone: &Zone, address: IpAddr) -> Option<&Network> {
 /// Project and networks of an asker.
 pub(crate) struct View<'a> {
     pub(crate) scope: &'a NameScope,
+    /// See [`Container::project_names`](crate::containers::Container::project_names).
+    pub(crate) project_names: &'a [String],
     pub(crate) places: Vec<Place<'a>>,
 }
 
@@ -84,11 +86,15 @@ impl<'a> View<'a> {
     pub(crate) fn of(zone: &'a Zone, asker: Asker) -> Self {
         let mut view = Self {
             scope: &NameScope::Plain,
+            project_names: &[],
             places: Vec::new(),
         };
         if let Some(container) = zone.containers.find(asker) {
             view.scope = &container.scope;
             let parts = zone.containers.parts(container);
+            let mut declared = parts.iter().copied().map(|part| part.project_names.as_slice());
+            view.project_names = declared.find(|names| !names.is_empty()).unwrap_or_default();
+
             let memberships = parts.iter().copied().flat_map(|part| &part.networks);
             view.places.extend(memberships.map(|one| Place::of(zone, one)));
             for address in parts.iter().flat_map(|part| &part.attached) {

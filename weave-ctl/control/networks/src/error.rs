@@ -1,5 +1,7 @@
 //! Refusals, and the checks of a request against an existing network.
 
+use std::net::Ipv4Addr;
+
 use weave_types::address::Cidr;
 use weave_types::network::{
     Entry, GatewayChoice, MAX_NETWORKS, Network, NetworkName, NetworkSpec, Networks, State,
@@ -31,7 +33,7 @@ pub enum NetworkError {
     Reserved(Cidr),
     #[error("{subnet} overlaps this host's route to {} through {}, which containers would no longer reach; choose another subnet, or remove that route or its Docker network", .route.destination, .route.device)]
     Routed { subnet: Cidr, route: Route },
-    #[error("the network {name} has the subnet {subnet}, which this host doesn't use yet; to accept it, run 'weave network create {name} --subnet {subnet}'", name = .0.name, subnet = .0.subnet)]
+    #[error("the network {name} has the subnet {subnet}, which this host doesn't use yet; to accept it, run 'weave network create {name} --subnet {subnet}{gateway}'", name = .0.name, subnet = .0.subnet, gateway = gateway_option(.0))]
     NotAccepted(Network),
     #[error("{0} is not a subnet: clear its host bits, and use a prefix of at most 30 bits")]
     InvalidSubnet(Cidr),
@@ -113,6 +115,16 @@ pub(crate) fn check_spec(spec: &NetworkSpec, network: &Network) -> Result<(), Ne
         return Err(NetworkError::OtherGateway(network.clone()));
     }
     Ok(())
+}
+
+/// Returns the option of `weave network create` for a network's gateway; empty if that is the default.
+fn gateway_option(network: &Network) -> String {
+    match network.gateway {
+        Some(gateway) if network.gateway != GatewayChoice::Automatic.for_new(network.subnet) => {
+            format!(" --gateway {}", Ipv4Addr::from(gateway))
+        }
+        _ => String::new(),
+    }
 }
 
 /// Checks that an address from `subnet` cannot put its owner on a network by accident. `range` is the allocation range.

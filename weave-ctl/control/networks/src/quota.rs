@@ -16,8 +16,10 @@ const PRIVATE_BLOCKS: [Cidr; 4] = [
 ];
 /// Number of public addresses that count as one further block. Projects use such subnets by mistake, as in 172.32.0.0/16.
 const PUBLIC_SIZE: u64 = 1 << 19;
-/// Number of addresses that even the smallest chosen subnet counts as, because it spoils a /24 for others.
-const MIN_SIZE: u64 = 256;
+/// Prefix length of the part of a block that even the smallest subnet counts as.
+const SMALLEST_UNIT: u8 = 24;
+/// For a host with a scope, that part is a sixteenth of the block: so many bits longer than its prefix.
+const SIXTEENTH_BITS: u8 = 4;
 
 const fn block(first: Ipv4Addr, prefix_len: u8) -> Cidr {
     Cidr {
@@ -45,8 +47,11 @@ const EIGHTH: Fraction = Fraction {
 /// Addresses that one host has used so far.
 pub(crate) struct AddressQuota {
     pool: Pool,
-    /// Share of each block outside the pool; `None` if the host has no quota.
+    /// Share of the pool, and of each block outside it; `None` if the host has no quota.
     fraction: Option<Fraction>,
+    has_scope: bool,
+    /// Parts of blocks that have been counted.
+    counted: Vec<Cidr>,
     used_in_pool: u64,
     /// Addresses in each of [`PRIVATE_BLOCKS`], followed by the public ones.
     used_in_blocks: [u64; PRIVATE_BLOCKS.len() + 1],
@@ -59,6 +64,8 @@ impl AddressQuota {
         Self {
             pool,
             fraction: host.has_quota().then_some(fraction),
+            has_scope: host.has_scope(),
+            counted: Vec::new(),
             used_in_pool: 0,
             used_in_blocks: Default::default(),
         }
@@ -78,8 +85,8 @@ impl AddressQuota {
         let slot = self.pool.slot_at(pool.addr).size();
 
         let in_pool = self.used_in_pool + if is_in_pool { subnet.size().max(slot) } else { slot };
-        if in_pool > pool.size() / HALF.divisor {
-            return Err(format!("{} of {pool}", HALF.words));
+        if in_pool > (pool.size() / fraction.divisor).max(slot) {
+            return Err(format!("{} of {pool}", fraction.words));
         }
 
         if !is_in_pool {
@@ -90,18 +97,39 @@ impl AddressQuota {
         Ok(())
     }
 
+    /// Returns the addresses that others can hardly use beside a subnet. Sixteen tiny subnets would otherwise block every /16 in
+    /// 172.16.0.0/12.
+    fn spoiled_by(&self, subnet: Cidr, block: Option<Cidr>) -> Cidr {
+        let unit = match block {
+            Some(block) if self.has_scope => block.prefix_len + SIXTEENTH_BITS,
+            _ => SMALLEST_UNIT,
+        };
+
+        Cidr {
+            prefix_len: subnet.prefix_len.min(unit),
+            ..subnet
+        }
+        .network()
+    }
+
     fn take_from_block(&mut self, subnet: Cidr, fraction: Fraction) -> Result<(), String> {
         let position = PRIVATE_BLOCKS.iter().position(|block| block.includes(subnet));
         let block = position.map(|position| PRIVATE_BLOCKS[position]);
         let limit = block.map_or(PUBLIC_SIZE, Cidr::size) / fraction.divisor;
 
+        let spoiled = self.spoiled_by(subnet, block);
+        if self.counted.iter().any(|counted| counted.includes(spoiled)) {
+            return Ok(());
+        }
+
         let used = &mut self.used_in_blocks[position.unwrap_or(PRIVATE_BLOCKS.len())];
-        let total = *used + subnet.size().max(MIN_SIZE);
+        let total = *used + spoiled.size();
 
         // A subnet that reaches beyond a private block would take all of it.
         let covered = PRIVATE_BLOCKS.into_iter().find(|block| subnet.includes(*block));
         if total <= limit && covered.is_none() {
             *used = total;
+            self.counted.push(spoiled);
             return Ok(());
         }
 
@@ -122,6 +150,8 @@ mod tests {
         let mut quota = AddressQuota {
             pool: Pool("10.40.0.0/13".parse().unwrap()),
             fraction: Some(EIGHTH),
+            has_scope: true,
+            counted: Vec::new(),
             used_in_pool: 0,
             used_in_blocks: Default::default(),
         };
@@ -132,11 +162,12 @@ mod tests {
             ("192.168.0.0/15", Some("an eighth of 192.168.0.0/16")),
             ("8.0.0.0/8", Some("65536 public addresses")),
             ("172.20.0.0/16", None),
-            ("172.21.0.0/16", None),
+            ("172.21.0.0/29", None),
+            ("172.21.7.0/24", None),
             ("172.22.0.0/30", Some("an eighth of 172.16.0.0/12")),
             ("172.32.0.0/16", None),
-            ("10.40.0.0/14", Some("half of 10.40.0.0/13")),
-            ("10.40.0.0/15", None),
+            ("10.40.0.0/15", Some("an eighth of 10.40.0.0/13")),
+            ("10.40.0.0/17", None),
         ] {
             let taken = quota.take(subnet.parse().unwrap());
             assert_eq!(taken.err().as_deref(), refusal, "{subnet}");

@@ -8,7 +8,7 @@ use weave_mesh::channel::ChannelContext;
 use weave_types::Now;
 use weave_types::address::Cidr;
 use weave_types::name::PeerName;
-use weave_types::network::{Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, User};
+use weave_types::network::{GatewayChoice, Holder, MAX_NETWORKS, Network, NetworkName, NetworkSpec, User};
 use weave_types::routes::Route;
 
 use crate::arbiter::Verdict;
@@ -444,9 +444,18 @@ fn check_accepted(view: &View<'_>, spec: &NetworkSpec, network: &Network) -> Res
             .is_some_and(|limits| limits.is_admin(user.peer))
     };
     let has_admin = entries.flat_map(|entry| &entry.users).any(is_admin);
-    if view.table.is_custom(network.subnet) && spec.subnet.is_none() && !has_admin {
+    if has_admin || !view.table.is_custom(network.subnet) {
+        return Ok(());
+    }
+
+    // Containers take the subnet's first address for their host, unless their operator has named another gateway.
+    let is_gateway_accepted = network.gateway.is_none()
+        || network.gateway == spec.gateway.for_new(network.subnet)
+        || spec.gateway == GatewayChoice::NoneIfNew;
+    if spec.subnet.is_none() || !is_gateway_accepted {
         return Err(NetworkError::NotAccepted(network.clone()));
     }
+
     Ok(())
 }
 

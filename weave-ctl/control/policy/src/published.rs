@@ -247,7 +247,8 @@ pub fn chains(world: &World, checked: CheckedInterfaces<'_>) -> Option<String> {
 }
 
 /// Returns the chain that lets a container's address reach the `restricted` ports only from that container's side. Anybody on
-/// the LAN, or on a bridge of Docker, can write it into a packet. The chain runs before Docker translates the destination.
+/// the LAN, or on a bridge of Docker, can write it into a packet. Nor may a container there pose as an outside client.
+/// The chain runs before Docker translates the destination.
 fn impostor_chain(world: &World, checked: CheckedInterfaces<'_>, restricted: &BTreeSet<String>) -> String {
     format!(
         "chain container_sources {{
@@ -256,10 +257,12 @@ fn impostor_chain(world: &World, checked: CheckedInterfaces<'_>, restricted: &BT
             iifname \"{bridge}\" return
             iifgroup {group:#x} return
             {not_from_weave}
+            iifname \"docker0\" fib saddr . iif oif missing counter drop
+            iifname \"br-*\" fib saddr . iif oif missing counter drop
         }}
         chain impostors {{
             type filter hook prerouting priority -150; policy accept;
-            meta l4proto . th dport {{ {ports} }} fib daddr type local jump container_sources
+            meta l4proto . th dport {{ {ports} }} fib daddr type {{ local, broadcast, multicast }} jump container_sources
         }}
         ",
         wrong_bridge = source_rules(world.secondary.keys(), "fib saddr . iif oif missing counter drop"),

@@ -23,7 +23,7 @@ const PORT_LABEL: &str = "weave.port.";
 /// Replacement for values that no selector can name.
 const OTHER_VALUE: &str = "*";
 /// Maximum number of labels of a container.
-const MAX_LABELS: usize = 512;
+pub const MAX_LABELS: usize = 512;
 /// Maximum size of the description of a container in JSON, in bytes. Every host stores it, and the image chooses most of it.
 const MAX_BYTES: usize = 32 << 10;
 const PROTOCOLS: [(&str, u8); 5] = [
@@ -261,7 +261,11 @@ pub fn check_name(text: &str) -> Result<(), PolicyError> {
     check_word(text, "name", 253)
 }
 
-pub(crate) fn check_key(text: &str) -> Result<(), PolicyError> {
+/// Checks the key of a label.
+///
+/// # Errors
+/// If a part of it is empty, too long or has a character that is not allowed.
+pub fn check_key(text: &str) -> Result<(), PolicyError> {
     text.splitn(2, '/')
         .try_for_each(|part| check_word(part, "label key", 253))
 }

@@ -1,6 +1,8 @@
 //! Finds the container that a user names: by `netns:` or `pid:`, through Docker, in the daemon's records, which know
 //! the names of Compose and Kubernetes, or through podman (cli.md 4.8).
 
+use std::collections::BTreeSet;
+
 use weave_api_types::v1::ErrorCode;
 use weave_client::client::Client;
 use weave_docker::DockerContainer;
@@ -8,6 +10,7 @@ use weave_endpoints::command::{Find, Target};
 use weave_endpoints::{Error, Record};
 use weave_linux::NetError;
 use weave_linux::container::{self, Container};
+use weave_policy::sandbox;
 
 use super::podman;
 use super::{Env, Failure};
@@ -29,9 +32,16 @@ impl Running {
         }
     }
 
-    /// Returns the container as the daemon's requests name it. Its labels do not matter, and so need not be valid.
-    pub async fn target(&self) -> Result<Target, NetError> {
-        let record = Record::of_namespace(&self.opened).await?;
+    /// Returns the container as the daemon's requests name it. Of its labels only `weave.egress` matters, so the others need not
+    /// be valid.
+    pub async fn target(&self) -> Result<Target, Error> {
+        let mut record = Record::of_namespace(&self.opened).await?;
+
+        if self.docker.as_ref().is_some_and(DockerContainer::is_sandbox) {
+            let labels = [(sandbox::LABEL.to_owned(), String::new())];
+            record.container.set_labels(labels.into(), &BTreeSet::new())?;
+        }
+
         Ok(Target::Running(Box::new(record)))
     }
 }
@@ -55,7 +65,7 @@ fn named(text: &str) -> Target {
 }
 
 /// Returns the result of [`find`] as the daemon's requests name it.
-pub(super) async fn target(found: &Result<Running, NetError>, text: &str) -> Result<Target, NetError> {
+pub(super) async fn target(found: &Result<Running, NetError>, text: &str) -> Result<Target, Error> {
     match found {
         Ok(running) => running.target().await,
         Err(_) => Ok(named(text)),

@@ -9,7 +9,6 @@ extern crate weave_client;
 pub mod address;
 pub mod attach;
 pub mod bridges;
-pub mod compose;
 pub mod container;
 pub mod dns_add;
 pub mod dns_lookup;

@@ -15,7 +15,9 @@ use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use weave_names::containers::Asker;
 use weave_sockets::Key;
+use weave_types::address::IpNetwork;
 use weave_types::sockopt;
 
 use super::answer::{Access, put_servfail};
@@ -42,6 +44,9 @@ pub struct Settings {
     /// Clients that get no answer, because only the daemon knows which names they may resolve.
     #[serde(default)]
     pub(crate) sandboxes: Vec<IpAddr>,
+    /// Subnets of internal networks. Their containers get no answer either, from whichever address they ask.
+    #[serde(default)]
+    pub(crate) internal_subnets: Vec<IpNetwork>,
     pub(crate) resolv_conf: Option<PathBuf>,
     pub(crate) upstream_port: u16,
     pub(crate) timeout: Duration,
@@ -184,11 +189,18 @@ impl Forwarder {
 
     /// Returns a slot, unless the client may not resolve outside names or has used its share.
     fn admit(&self, arrival: &Arrival) -> Option<Slot> {
-        match self.settings.networks.client(arrival).access {
-            _ if self.settings.sandboxes.contains(&arrival.source.into()) => None,
-            Access::Full => self.pending.acquire(arrival.source),
-            Access::Local | Access::Denied => None,
+        let client = self.settings.networks.client(arrival);
+        let is_sandbox = self.settings.sandboxes.contains(&arrival.source.into());
+
+        let mut internal = self.settings.internal_subnets.iter();
+        let is_internal =
+            matches!(client.asker, Asker::Address(own) if internal.any(|subnet| subnet.contains(own)));
+
+        if client.access != Access::Full || is_sandbox || is_internal {
+            return None;
         }
+
+        self.pending.acquire(arrival.source)
     }
 
     /// Returns the response, or `None` if the message is not a query.
@@ -252,6 +264,7 @@ mod tests {
             addresses: vec![address],
             networks: ClientNetworks::default(),
             sandboxes: Vec::new(),
+            internal_subnets: Vec::new(),
             resolv_conf: Some(file.path().to_owned()),
             upstream_port: start_upstream().await,
             timeout: Duration::from_secs(60),

@@ -520,6 +520,11 @@ impl Handle {
             return;
         };
         let addresses = self.addresses();
+
+        let named = Arc::clone(&self.0.zone.read().networks);
+        let internal = named.in_force().filter(|entry| entry.network.internal);
+        let internal_subnets = internal.map(|entry| entry.network.subnet.into()).collect();
+
         // The lock keeps older settings from being saved after newer ones.
         let listeners = lock(&self.0.listeners);
         let sandboxes = self.0.egress.clients().sandboxes();
@@ -534,6 +539,7 @@ impl Handle {
             addresses,
             networks,
             sandboxes,
+            internal_subnets,
             resolv_conf: resolv_conf.and_then(|path| std::path::absolute(path).ok()),
             upstream_port: config.upstream_port,
             timeout: config.fallback_timeout,

@@ -141,16 +141,27 @@ impl OutsideNames {
             return Vec::new();
         }
 
-        // A single label is rarely an outside name, so it is sent upstream only for another project's container.
-        let is_foreign = ungranted
-            .iter()
-            .any(|answer| answer.tags.network.is_some() && Some(&answer.scope) != scope);
-
+        let foreign: Vec<&Answer> = ungranted
+            .into_iter()
+            .filter(|answer| Some(&answer.scope) != scope)
+            .collect();
         let mut names = search.hidden_by(&head, &domain);
+
         if wanted.is_inside {
             names.extend(search.tried_last(&head));
-        } else if wanted.is_outside() || is_foreign {
+        }
+
+        // A single label is rarely an outside name, so it is sent upstream only for another project's container.
+        let is_on_shared_network = foreign.iter().any(|answer| answer.tags.network.is_some());
+        if wanted.is_outside() || (is_on_shared_network && !head.contains('.')) {
             names.push(OutsideName::as_written(&head));
+        }
+
+        // Without an upstream server, a project must keep its own names, whereas the least trusted hosts get the benefit of no doubt.
+        let is_from_scoped_host = foreign.iter().any(|answer| zone.is_from_scoped_host(answer));
+        for outside in &mut names {
+            let is_suspect = outside.is_presumed || (is_from_scoped_host && outside.name.contains('.'));
+            outside.is_presumed = is_suspect && !foreign.is_empty();
         }
 
         names
@@ -212,7 +223,8 @@ impl OutsideNames {
         if exists && earlier != Some(true) {
             tracing::warn!(
                 outside_name = name.name,
-                "ignoring a member's name that would hide an outside name; to prefer it, run 'weave grant HOST --domain NAME'"
+                has_upstream_answered = found.is_some(),
+                "ignoring a member's name that may hide an outside name; to prefer it, run 'weave grant HOST --domain NAME'"
             );
         }
         if earlier.is_none() && known.len() >= MAX_NAMES {
@@ -236,6 +248,10 @@ fn ends_in_compose_network(name: &str) -> bool {
 /// Returns whether a name has addresses of its own; `None` if no server says. A wildcard in a search domain does not count,
 /// because it would take all names from the cluster.
 async fn exists(name: &OutsideName, upstream: &Upstream) -> Option<bool> {
+    if name.is_reserved() {
+        return Some(true);
+    }
+
     let own = addresses(&name.name, upstream).await?;
     if own.is_empty() {
         return Some(false);

@@ -340,6 +340,7 @@ impl Table<'_> {
         let service = Text(SERVICE);
         let trusted = Text(TRUSTED);
         let gateways = named_bridge::GROUP;
+        let gwbridge = gwbridge::NAME;
         let (redirect, discovery) = match self.family {
             "ip" => ("icmp type redirect", ""),
             _ => (
@@ -364,10 +365,17 @@ impl Table<'_> {
             ("inbound", self.inbound()),
             ("translated", "ct status dnat return\ndrop".to_owned()),
             // Network policy knows containers by their addresses, which nobody outside may borrow. The senders behind the gateway
-            // of a named network have been checked at their ports.
+            // of a named network have been checked at their ports. It also knows their addresses on Docker's bridges.
             (
                 "not_container",
-                format!("iifgroup {gateways:#x} return\n{}", all("saddr", "drop")),
+                format!(
+                    "iifgroup {gateways:#x} return
+                     iifname != \"{gwbridge}\" fib saddr oifname \"{gwbridge}\" drop
+                     iifname \"docker0\" fib saddr . iif oif missing drop
+                     iifname \"br-*\" fib saddr . iif oif missing drop
+                     {}",
+                    all("saddr", "drop")
+                ),
             ),
             (
                 "from_containers",
@@ -411,11 +419,13 @@ impl Table<'_> {
         ];
         let hooks = [
             // Connection tracking misses most packets on the fast path, so it may mark the others as invalid, and
-            // kube-proxy's rules would then drop them.
+            // kube-proxy's rules would then drop them. The copies of a flooded frame for a service of this host would be
+            // masqueraded, and the relay would take the host for its client.
             (
                 "forward",
                 format!(
                     "iifname \"{weave}\" oifname \"{weave}\" ct state invalid notrack\n\
+                     iifname \"{weave}\" oifname \"{weave}\" ct status dnat fib daddr type local drop\n\
                      iifname \"{weave}\" oifname \"{weave}\" ct status dnat jump inbound\n\
                      iifname \"{weave}\" oifname \"{weave}\" accept\n{between_containers}\
                      oifname \"{weave}\" goto to_containers\n\

@@ -45,12 +45,12 @@ fn conflict(view: &View<'_>, network: &NamedNetwork) -> Option<Finding> {
             names => format!("remove or detach {}, then ", names.join(", ")),
         };
         finding = finding.run(format!(
-            "on {place}: {containers}run 'weave network rm {name}'; with Compose, 'docker compose down'"
+            "on {place}: {containers}run 'weave network rm {name}'; with Compose, 'docker compose down' before that"
         ));
     }
     let internal = if network.internal { " --internal" } else { "" };
     let again = format!(
-        "then, on the same hosts: run 'weave network create {name}{internal}' and recreate the containers; with Compose, 'docker compose up -d'"
+        "then, on the same hosts: run 'weave network create {name}{internal}' and recreate the containers; with Compose, 'weave compose setup' and 'docker compose up -d' instead"
     );
     Some(finding.run(again).about([subnet]))
 }

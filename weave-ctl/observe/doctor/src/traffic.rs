@@ -124,7 +124,7 @@ fn noticed(notice: &Notice) -> Finding {
             .run("then create it again"),
         Notice::LocalBridges(text) => Finding::warning(Code::NotOnWeave, text)
             .why("a bridge ends at this host, so its containers don't reach those on the named network")
-            .run("for a Compose project, in its directory: 'docker compose down', 'weave compose setup SERVICE...', and the commands that it prints")
+            .run("for a Compose project, in its directory: 'docker compose down', 'weave compose setup', and the commands that it prints")
             .run("otherwise remove its containers, and run 'docker network rm NAME' and 'weave network create NAME'"),
         Notice::NotAttached(text) => Finding::problem(Code::ContainerNotAttached, text)
             .why("the container runs without its interface, its names or its labels")

@@ -26,7 +26,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let finding = Finding::warning(Code::VolumeSplit, what)
             .why("each host has its own volume, so clients see different data from one connection to the next")
             .about([&service])
-            .run(format!("on all hosts but the one with the right data: 'weave compose setup SERVICE...' without {}, then 'docker compose up -d'", local.service))
+            .run(format!("on all hosts but the one with the right data: take {0} out of the host's services, and run 'weave compose setup --new-volumes {0}' and 'docker compose up -d'", local.service))
             .run("if this is intended, mount the volume read-only, or give the service the label weave.volumes=ignore");
         found.insert(service, finding);
     }

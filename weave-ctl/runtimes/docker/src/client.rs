@@ -5,13 +5,14 @@
 
 use std::time::Duration;
 
-use http_body_util::Full;
+use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1::Builder;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::Mutex;
 use weave_linux::time_limit;
 
 use super::engine::Engine;
@@ -23,6 +24,8 @@ pub const DEFAULT_HOST: &str = "unix:///var/run/docker.sock";
 const OLDEST_VERSION: &str = "1.25";
 /// Maximum size of a response body, in bytes.
 pub(crate) const MAX_RESPONSE: usize = 64 << 20;
+/// Size up to which any number of responses are read at the same time, in bytes.
+const SMALL_RESPONSE: usize = 1 << 20;
 /// Time limit of each request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -236,6 +239,24 @@ pub(crate) async fn check_status(response: Response<Incoming>) -> Result<Respons
 
 /// Parses the JSON body of a response.
 pub(crate) async fn parse<T: DeserializeOwned>(response: Response<Incoming>) -> Result<T, TransportError> {
-    let body = read_body(response.into_body(), MAX_RESPONSE).await?;
-    Ok(serde_json::from_slice(&body)?)
+    // An image can make each description of its containers huge. Only one of those is in memory at a time.
+    static LARGE_RESPONSE: Mutex<()> = Mutex::const_new(());
+
+    let mut body = response.into_body();
+    let mut bytes = Vec::new();
+    let mut turn = None;
+
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| TransportError::Body(error.to_string()))?;
+        bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data.as_ref()));
+
+        if bytes.len() > MAX_RESPONSE {
+            return Err(TransportError::TooLong(MAX_RESPONSE));
+        }
+        if bytes.len() > SMALL_RESPONSE && turn.is_none() {
+            turn = Some(LARGE_RESPONSE.lock().await);
+        }
+    }
+
+    Ok(serde_json::from_slice(&bytes)?)
 }

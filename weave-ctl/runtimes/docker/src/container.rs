@@ -128,6 +128,9 @@ impl DockerContainer {
                 .unwrap_or_default(),
             search: resolver.as_deref().map(SearchList::parse),
             scope: described.scope(),
+            project_names: crate::placement::SavedPlacement::of(self)
+                .map(|placement| placement.names)
+                .unwrap_or_default(),
             attached: Vec::new(),
             networks: self.endpoints.iter().map(membership).collect(),
         }

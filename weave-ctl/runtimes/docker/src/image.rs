@@ -26,8 +26,23 @@ const BURST: &str = "weave.burst";
 /// Relevant part of the response to `GET /images/ID/json`.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(crate) struct ImageResponse<C = ImageConfig> {
+pub(crate) struct ImageResponse<C> {
     pub(crate) config: Option<C>,
+}
+
+/// An [`ImageConfig`], with its labels read like those of a container.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct BoundedImageConfig {
+    #[serde(deserialize_with = "crate::labels::bounded")]
+    labels: Option<std::collections::BTreeMap<String, String>>,
+    env: Option<Vec<String>>,
+}
+
+impl From<BoundedImageConfig> for ImageConfig {
+    fn from(BoundedImageConfig { labels, env }: BoundedImageConfig) -> Self {
+        Self { labels, env }
+    }
 }
 
 /// Drops the environment variables that weave does not read, which may be secret.
@@ -91,7 +106,7 @@ impl DockerContainer {
     }
 
     /// Returns whether the container has the label `weave.egress`, valid or not.
-    pub(crate) fn is_sandbox(&self) -> bool {
+    pub fn is_sandbox(&self) -> bool {
         self.labels.contains_key(weave_policy::sandbox::LABEL)
     }
 

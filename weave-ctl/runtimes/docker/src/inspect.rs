@@ -247,6 +247,7 @@ struct Config {
     stop_signal: Option<Value>,
     stop_timeout: Option<i64>,
     env: Option<Vec<String>>,
+    #[serde(deserialize_with = "crate::labels::bounded")]
     labels: Option<BTreeMap<String, String>>,
     exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
     /// Old images have a single string.

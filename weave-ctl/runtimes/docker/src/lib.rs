@@ -10,10 +10,12 @@ pub mod http;
 mod image;
 mod inspect;
 mod internals;
+mod labels;
 mod lifecycle;
 mod lookup;
 mod notices;
 pub mod options;
+pub mod placement;
 pub mod plugin;
 pub mod proxy;
 mod sandbox;
@@ -25,7 +27,7 @@ pub use client::{
     Action, DEFAULT_HOST, DockerError, act_on_container, copy_into, has_container, inspect_container,
 };
 pub use inspect::DockerContainer;
-pub use lookup::{get_from_default_host, has_ended};
+pub use lookup::{delete_from_default_host, get_from_default_host, has_ended, post_to_default_host};
 
 /// Returns the text of an error that Docker's client will print as it is. An image chooses parts of some.
 fn printable(error: &impl std::fmt::Display) -> String {

@@ -9,7 +9,7 @@ use weave_containers::{ContainerId, ContainerList};
 use weave_linux::NetError;
 
 use super::client::{self, DockerError, default_host};
-use super::image::ImageResponse;
+use super::image::{BoundedImageConfig, ImageResponse};
 use super::inspect::DockerContainer;
 
 /// State of a container, as the Docker engine reports it.
@@ -30,6 +30,7 @@ pub enum ContainerState {
 struct ContainerSummary {
     id: String,
     names: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "crate::labels::bounded")]
     labels: Option<BTreeMap<String, String>>,
     #[serde(rename = "ImageID")]
     image_id: Option<String>,
@@ -59,6 +60,22 @@ pub async fn resolve(name_or_id: &str) -> Result<DockerContainer, NetError> {
 /// The engine's message, or the reason why there is no answer.
 pub async fn get_from_default_host<T: serde::de::DeserializeOwned>(path: &str) -> Result<T, DockerError> {
     client::get(&default_host(), path).await
+}
+
+/// Like [`get_from_default_host`], for a POST request whose response doesn't matter.
+///
+/// # Errors
+/// The engine's message, or the reason why there is no answer.
+pub async fn post_to_default_host(path: &str, body: &Value) -> Result<(), DockerError> {
+    client::send(&default_host(), Method::POST, path, Some(body)).await
+}
+
+/// Like [`get_from_default_host`], for a DELETE request.
+///
+/// # Errors
+/// The engine's message, or the reason why there is no answer.
+pub async fn delete_from_default_host(path: &str) -> Result<(), DockerError> {
+    client::send(&default_host(), Method::DELETE, path, None).await
 }
 
 /// Returns the IDs of the running containers that match a filter of `docker ps`, such as `status` and `paused`.
@@ -124,8 +141,13 @@ pub(crate) async fn with_image(
     mut container: DockerContainer,
 ) -> Result<DockerContainer, DockerError> {
     if container.may_inherit() {
-        match client::get::<ImageResponse>(host, &format!("/images/{}/json", container.image_id)).await {
-            Ok(image) => container.image = Some(image.config.unwrap_or_default()),
+        match client::get::<ImageResponse<BoundedImageConfig>>(
+            host,
+            &format!("/images/{}/json", container.image_id),
+        )
+        .await
+        {
+            Ok(image) => container.image = Some(image.config.unwrap_or_default().into()),
             Err(DockerError::NotFound(why) | DockerError::Refused(why)) => {
                 let name = &container.name;
                 tracing::warn!(

@@ -15,6 +15,7 @@ pub(crate) struct Privileges {
     privileged: bool,
     cap_add: Option<Vec<String>>,
     cap_drop: Option<Vec<String>>,
+    pid_mode: Option<String>,
     runtime: Option<String>,
 }
 
@@ -31,9 +32,14 @@ impl Privileges {
         lists(&self.cap_add, capability) || (is_default && !is_dropped && !lists(&self.cap_drop, "ALL"))
     }
 
-    fn obstacle(&self) -> Option<SandboxObstacle> {
+    /// Returns why a sandbox with these privileges must not run.
+    pub(crate) fn obstacle(&self) -> Option<SandboxObstacle> {
         if self.privileged {
             return Some(SandboxObstacle::Privileged);
+        }
+
+        if self.pid_mode.as_deref().is_some_and(|mode| !mode.is_empty()) {
+            return Some(SandboxObstacle::SharedProcesses);
         }
 
         let mut forbidden = Vec::new();
@@ -119,6 +125,8 @@ mod tests {
                 "--cap-drop=NET_RAW --cap-drop=NET_ADMIN",
             ),
             (r#""CapDrop":["ALL"],"Privileged":true"#, "without --privileged"),
+            (r#""CapDrop":["ALL"],"PidMode":"host""#, "without --pid"),
+            (r#""CapDrop":["ALL"],"PidMode":"container:db""#, "without --pid"),
             (r#""CapDrop":["ALL"],"NetworkMode":"host""#, "--net=weave"),
             (r#""CapDrop":["ALL"],"NetworkMode":"container:db""#, "--net=weave"),
             (r#""CapDrop":["ALL"],"Runtime":"runsc""#, "--runtime=runc"),

@@ -14,7 +14,7 @@ use weave_policy::workload::Labels;
 use weave_types::address::IpNetwork;
 use weave_types::sources;
 
-use crate::record::is_runtime_id;
+use crate::record::{Container, is_runtime_id};
 use crate::{Endpoints, Error, Record, Request, Runtime, Wanted};
 
 /// Warning about labels and limits of a container whose runtime makes a new interface for each run.
@@ -350,9 +350,17 @@ impl Endpoints {
             Target::Running(running) => Some(&running.container),
             Target::Named(_) | Target::All => None,
         };
-        if let Some(container) = running.or(records.first().map(|record| &record.container)) {
+
+        let recorded = records.iter().map(|record| &record.container);
+        let descriptions: Vec<&Container> = running.into_iter().chain(recorded).collect();
+        let stays_restricted = descriptions
+            .iter()
+            .any(|container| container.is_permanent_sandbox());
+
+        if let Some(container) = descriptions.first().filter(|_| !stays_restricted) {
             self.0.lift_restriction(container).await?;
         }
+
         Ok(changed)
     }
 

@@ -29,15 +29,21 @@ impl Endpoints {
     }
 }
 
-impl State {
-    /// Ends the rules of a container that a command has detached, unless it has another weave interface. A runtime's container
-    /// keeps its labels for life, and so remains a sandbox.
-    pub(crate) async fn lift_restriction(&self, container: &Container) -> Result<(), Error> {
-        let workload = container.labels.as_ref().map(|labels| &labels.workload);
-        if is_runtime_id(&container.id) && workload.is_some_and(|workload| workload.egress.is_some()) {
-            return Ok(());
-        }
+impl Container {
+    /// Returns whether this is a sandbox of a runtime. Such a container keeps its labels, and so its restriction, for life.
+    pub(crate) fn is_permanent_sandbox(&self) -> bool {
+        let has_label = self
+            .labels
+            .as_ref()
+            .is_some_and(|labels| labels.workload.egress.is_some());
 
+        has_label && is_runtime_id(&self.id)
+    }
+}
+
+impl State {
+    /// Ends the rules of a container that a command has detached, unless it has another weave interface.
+    pub(crate) async fn lift_restriction(&self, container: &Container) -> Result<(), Error> {
         let Some(namespace) = &container.namespace else {
             return Ok(());
         };

@@ -273,7 +273,11 @@ impl Table {
                 continue;
             }
             text += &accept(&format!("-i {weave} -o {weave}"));
-            let _ = writeln!(text, ":{EXPOSE} - [0:0]\n-A {chain} -o {weave} -j {EXPOSE}");
+            // Docker's own rules decide what may leave its bridges, as some are internal.
+            let _ = writeln!(
+                text,
+                ":{EXPOSE} - [0:0]\n-A {chain} ! -i br-+ -o {weave} -j {EXPOSE}"
+            );
             let mut routed = Vec::from_iter(traffic.routed());
             routed.retain(|subnet| subnet.network.is_ipv6() == self.ipv6);
             if routed.is_empty() {

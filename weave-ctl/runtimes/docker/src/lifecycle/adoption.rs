@@ -243,7 +243,7 @@ impl Adoption {
     }
 
     fn objection_to(&self, container: &DockerContainer) -> Option<Refusal> {
-        if let Some(service) = self.network.unplaced_service(&container.labels) {
+        if let Some(service) = container.unplaced_service() {
             return Some(Refusal::Unplaced(service.clone()));
         }
 

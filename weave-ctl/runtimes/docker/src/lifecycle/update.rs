@@ -338,7 +338,6 @@ impl UpdateJob {
             unadopted,
             has_lost_endpoint,
             has_docker_network: found.endpoints.iter().any(|endpoint| endpoint.network != "none"),
-            starts_without_network: found.network_mode == "none",
             has_attachment,
             has_abandoned_guard,
             is_unguarded_sandbox: found.is_sandbox() && !container_guard::exists(&opened.ns).await,

@@ -10,6 +10,7 @@ use weave_types::network::Networks;
 
 use super::options::{self, Kind, Known};
 use crate::client::{self, DockerError};
+use crate::placement::{PROJECT_LABEL, SavedPlacement};
 
 /// Docker network through which containers of plugins reach the outside.
 pub(super) const GATEWAY_BRIDGE: &str = weave_linux::gwbridge::NAME;
@@ -28,6 +29,7 @@ pub(super) struct Listed {
     scope: String,
     internal: bool,
     options: Option<BTreeMap<String, String>>,
+    labels: Option<BTreeMap<String, String>>,
     #[serde(rename = "IPAM")]
     ipam: Value,
 }
@@ -37,22 +39,23 @@ pub(super) async fn list(host: &str) -> Result<Vec<Listed>, DockerError> {
     client::get(host, "/networks").await
 }
 
-/// Returns a warning if bridge networks have names that `is_named` accepts, as on a host without `weave compose setup`.
+/// Returns a warning if bridge networks have names that `is_named` accepts, as on a host without `weave compose setup`, or if a
+/// project has got them since that command.
 pub(super) fn local_bridges(
     listed: &[Listed],
     drivers: &[String],
     is_named: impl Fn(&str) -> bool,
 ) -> Option<Notice> {
-    let bridges = listed
-        .iter()
-        .filter(|one| one.driver == BRIDGE && !one.is_of(drivers) && is_named(&one.name));
+    let bridges = listed.iter().filter(|one| {
+        one.driver == BRIDGE && !one.is_of(drivers) && (is_named(&one.name) || one.is_new_in_project())
+    });
     let mut names = Vec::from_iter(bridges.map(|one| one.name.as_str()));
     if names.is_empty() {
         return None;
     }
     names.sort_unstable();
     Some(Notice::LocalBridges(format!(
-        "these networks of the cluster are bridges in this host's Docker: {}",
+        "these networks belong on weave, but are bridges in this host's Docker: {}",
         names.join(", ")
     )))
 }
@@ -63,7 +66,8 @@ fn cidr(value: &Value) -> Option<Cidr> {
 
 /// Returns whether Docker has chosen the subnet of an IPAM configuration. `info` is the engine's description of itself.
 /// Docker doesn't say so, but a new network shows a gateway only then, or if the user has given both.
-fn is_automatic(config: &Value, info: &Value) -> bool {
+#[must_use]
+pub fn is_automatic(config: &Value, info: &Value) -> bool {
     let Some(subnet) = cidr(&config["Subnet"]) else {
         return false;
     };
@@ -88,6 +92,14 @@ impl Listed {
     /// Returns whether the network has one of these drivers, or is a bridge that gets its addresses from the first.
     pub(super) fn is_of(&self, drivers: &[String]) -> bool {
         (!self.driver.is_empty() && drivers.contains(&self.driver)) || self.is_bridge_of(drivers)
+    }
+
+    /// Returns whether Compose has created the network for a project that is set up for weave, and has allocated its addresses.
+    fn is_new_in_project(&self) -> bool {
+        let project = self.labels.as_ref().and_then(|labels| labels.get(PROJECT_LABEL));
+
+        self.ipam["Driver"] == "default"
+            && project.is_some_and(|project| SavedPlacement::read(project).is_some())
     }
 
     fn is_bridge_of(&self, drivers: &[String]) -> bool {

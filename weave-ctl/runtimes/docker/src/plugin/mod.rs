@@ -13,7 +13,7 @@ pub(crate) mod container_dns;
 pub(crate) mod driver;
 pub(crate) mod finishing;
 pub(crate) mod ipam;
-mod listing;
+pub mod listing;
 mod named;
 pub mod network;
 pub mod options;

@@ -27,10 +27,6 @@ pub const TRUSTED_INTERFACES: &str = "com.docker.network.bridge.trusted_host_int
 /// Option with the addresses that only a container which asks for them gets, separated by commas. Hosts allocate from all over
 /// a subnet, unlike a bridge, whose users count on it to begin at the start.
 pub const STATIC_ADDRESSES: &str = "works.weave.static-addresses";
-/// Option with the name of a Compose project whose services may join only with the [`SETUP_LABEL`].
-pub const PLACED_PROJECT: &str = "works.weave.placed-project";
-/// Label that `weave compose setup` gives to each service that it knows.
-pub const SETUP_LABEL: &str = "weave.setup";
 /// Key under which Docker passes the options of `docker network create`.
 const GENERIC: &str = "com.docker.network.generic";
 
@@ -69,8 +65,6 @@ pub(crate) struct Known {
     /// Option [`STATIC_ADDRESSES`].
     #[serde(default)]
     pub(super) static_addresses: BTreeSet<Address>,
-    /// Option [`PLACED_PROJECT`].
-    pub(super) placed_project: Option<String>,
     /// Subnet of the named network, once this host has held it.
     pub(super) held: Option<Cidr>,
     /// Time of `CreateNetwork`, if this process has answered it.
@@ -84,7 +78,6 @@ impl Known {
         let listed = option(STATIC_ADDRESSES).unwrap_or_default().split(',');
         Self {
             static_addresses: listed.map(str::trim).filter_map(address).collect(),
-            placed_project: option(PLACED_PROJECT).map(str::to_owned),
             ..Self::default()
         }
     }
@@ -112,17 +105,6 @@ impl Known {
         } else {
             Kind::Default
         }
-    }
-
-    /// Returns the Compose service of a container, if that was added to the project after its services were placed.
-    pub(crate) fn unplaced_service<'a>(&self, labels: &'a BTreeMap<String, String>) -> Option<&'a String> {
-        let label = |name: &str| labels.get(&format!("com.docker.compose.{name}"));
-        // Images that Compose has built have the other two labels.
-        label("config-hash")?;
-        if label("project")? != self.placed_project.as_ref()? || labels.contains_key(SETUP_LABEL) {
-            return None;
-        }
-        label("service")
     }
 
     /// Returns whether the network is meant to be a named network.
@@ -299,7 +281,7 @@ pub(crate) fn multicast_of_options<'a>(
     for (name, value) in options {
         match name {
             MULTICAST => multicast = Some(boolean(&value).ok_or(InvalidOption { value })?),
-            STATIC_ADDRESSES | PLACED_PROJECT => {}
+            STATIC_ADDRESSES => {}
             _ => tracing::warn!(option = name, "ignoring an unknown option of a Docker network"),
         }
     }

@@ -8,7 +8,7 @@ use weave_endpoints::Container;
 
 use super::listing;
 use super::options::{FILE_NAME, Networks};
-use crate::image::ImageResponse;
+use crate::image::{BoundedImageConfig, ImageResponse};
 use crate::{DockerError, client, lookup};
 
 /// Returns the ID, name and labels of each such container of the engine at `host`.
@@ -29,9 +29,10 @@ pub async fn list(host: &str, data_dir: &Path) -> Result<Vec<Container>, DockerE
     let image_ids = BTreeSet::from_iter(stopped.iter().map(|found| found.image_id.clone()));
     let mut images = BTreeMap::new();
     for id in image_ids {
-        let image = client::get::<ImageResponse>(host, &format!("/images/{id}/json")).await;
+        let image =
+            client::get::<ImageResponse<BoundedImageConfig>>(host, &format!("/images/{id}/json")).await;
         if let Ok(image) = image {
-            images.insert(id, image.config.unwrap_or_default());
+            images.insert(id, image.config.unwrap_or_default().into());
         }
     }
 

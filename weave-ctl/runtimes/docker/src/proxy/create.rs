@@ -59,6 +59,15 @@ pub(crate) fn is_sandbox_on_bridge(request: &Object) -> Result<bool, Failure> {
     Ok(is_attachable(&mode) && mode != "none" && request.labels("Labels")?.contains_key(sandbox::LABEL))
 }
 
+/// Returns the network of a sandbox that is neither on Docker's default bridge nor without a network. The caller must refuse it
+/// unless that is one of weave's, because Docker would start it without waiting for its rules.
+pub(crate) fn other_network_of_sandbox(request: &Object) -> Result<Option<String>, Failure> {
+    let mode = network_mode(request)?;
+    let is_sandbox = request.labels("Labels")?.contains_key(sandbox::LABEL);
+
+    Ok((is_sandbox && !is_attachable(&mode)).then_some(mode))
+}
+
 /// Moves a container from Docker's default bridge to the network `weave`, where its rules precede its first process.
 pub(crate) fn move_to_weave(mut request: Object) -> Result<Object, Failure> {
     let env = request.texts("Env")?;

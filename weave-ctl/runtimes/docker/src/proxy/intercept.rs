@@ -73,6 +73,11 @@ impl Proxy {
                 }
                 return create::move_to_weave(body).map(Some);
             }
+            if let Some(network) = create::other_network_of_sandbox(&body)?
+                && self.docker.has_weave_driver(&network).await != Some(true)
+            {
+                return Err(Failure::Unconfined("its network is not one of weave's"));
+            }
             if create::skip_reason(&body, self.settings.default_ipalloc)?.is_some() {
                 passed_over = create::passed_over(&body, self.settings.default_ipalloc);
                 return Ok(None);

@@ -62,7 +62,11 @@ impl Engine {
     pub(super) async fn has_weave_driver(&self, name: &str) -> Option<bool> {
         let path = format!("/networks/{}", escape(name));
         let found: Result<serde_json::Value, _> = self.get(&path, Failure::Other(String::new())).await;
-        Some(found.ok()?.get("Driver")?.to_string().contains("weave"))
+        let network = found.ok()?;
+
+        // A named network is a bridge with weave's IPAM driver.
+        let drivers = [network.get("Driver")?, &network["IPAM"]["Driver"]];
+        Some(drivers.iter().any(|driver| driver.to_string().contains("weave")))
     }
 
     /// Inspects an image.

@@ -13,10 +13,11 @@ use weave_sockets::Key;
 use crate::inspect::DockerContainer;
 use crate::lookup::{self, Selection};
 use crate::options::{MESH_SOCKET, SOCKET};
+use crate::placement::SavedPlacement;
 use crate::plugin::backlog::{Backlog, REFUSED, REMOVALS};
 pub use crate::plugin::container_dns::end_redirect;
 use crate::plugin::driver::{Driver, Plugin};
-use crate::plugin::options::{FILE_NAME, Networks, SETUP_LABEL};
+use crate::plugin::options::{FILE_NAME, Networks};
 use crate::plugin::server;
 use crate::plugin::standby::StandbyBackend;
 
@@ -88,8 +89,7 @@ pub fn sandbox_loss(name: &str) -> String {
 }
 
 fn project_loss(container: &DockerContainer) -> Option<String> {
-    container.labels.get(SETUP_LABEL)?;
-    let directory = container.labels.get("com.docker.compose.project.working_dir")?;
+    let directory = SavedPlacement::of(container)?.directory;
     Some(format!("the networks of the Compose project in {directory:?}"))
 }
 
@@ -198,17 +198,5 @@ mod tests {
         container.has_wait_mount = true;
         let loss = describe_loss(&container, is_ours).unwrap();
         assert!(loss.contains("web") && loss.contains("proxy"), "{loss}");
-    }
-
-    #[test]
-    fn only_projects_that_were_set_up_for_weave_are_named() {
-        let mut container = DockerContainer::default();
-        let directory = "com.docker.compose.project.working_dir";
-        container
-            .labels
-            .insert(directory.to_owned(), "/srv/shop".to_owned());
-        assert_eq!(project_loss(&container), None);
-        container.labels.insert(SETUP_LABEL.to_owned(), String::new());
-        assert!(project_loss(&container).unwrap().contains("/srv/shop"));
     }
 }

@@ -2,10 +2,17 @@
 
 use std::fs;
 
+use serde_json::{Value, json};
 use weave_api_types::v1::networks::{CreatedNetwork, NetworkInfo};
+use weave_types::network;
 
-use super::dotenv::Origin;
-use super::*;
+use crate::dotenv::Origin;
+use crate::files::{Files, Loading};
+use crate::host_map::HostMap;
+use crate::networks::{DockerNetwork, Host, NetworkPlan};
+use crate::placement::{History, Placement, Running};
+use crate::project::Project;
+use crate::*;
 
 fn host() -> Host {
     let bridge = |name: &str, is_on_weave| {
@@ -13,6 +20,8 @@ fn host() -> Host {
             driver: "bridge".to_owned(),
             is_on_weave,
             subnet: "172.25.0.0/24".parse().ok(),
+            project: if name.starts_with("shop_") { "shop" } else { "" }.to_owned(),
+            has_containers: name == "shop_old",
             ..DockerNetwork::default()
         };
         (name.to_owned(), network)
@@ -25,6 +34,7 @@ fn host() -> Host {
             .with_external("10.32.0.0/12".parse().unwrap()),
         docker_networks: [
             bridge("shop_old", false),
+            bridge("shop_idle", false),
             bridge("proxy", false),
             bridge("ready", true),
         ]
@@ -37,9 +47,10 @@ fn parse(text: &str) -> Project {
     Project::parse(&format!("name: shop\n{text}")).unwrap()
 }
 
-/// Returns the section `networks` of a project, once the cluster has created what its plan asks for.
-fn networks_section(project: &Project, plan: &mut Plan) -> String {
-    let request = plan.moves[0].request.clone();
+/// Returns the request to Docker for the network `back`, once the cluster has created what the plan asks for.
+fn docker_request(network: &str) -> Value {
+    let plan = planned(network);
+    let request = &plan.planned[0].request;
     let subnet = request.subnet.unwrap_or("10.40.0.0/22".parse().unwrap());
 
     let created = CreatedNetwork {
@@ -52,9 +63,8 @@ fn networks_section(project: &Project, plan: &mut Plan) -> String {
         mtu: 1376,
         weave_bridge: "weave".to_owned(),
     };
-    plan.complete(project, &created, &host());
 
-    render::networks(&plan.moves, "weave")
+    plan.planned[0].docker_request(&project("", network), &created, &host())
 }
 
 /// Returns a project with one service, which has `settings` on the network `back`.
@@ -65,8 +75,8 @@ fn project(settings: &str, network: &str) -> Project {
     parse(&text)
 }
 
-fn planned(network: &str) -> Plan {
-    Plan::new(&project("", network), &names("db"), &host()).unwrap()
+fn planned(network: &str) -> NetworkPlan {
+    NetworkPlan::new(&project("", network), &names("db"), &host()).unwrap()
 }
 
 fn names(text: &str) -> Services {
@@ -74,39 +84,34 @@ fn names(text: &str) -> Services {
 }
 
 fn services_section(project: &Project, excluded: &str) -> String {
-    let section = render::Section {
-        project,
-        excluded: &names(excluded),
-        moves: &Plan::new(project, &names(""), &host()).unwrap().moves,
-        host: &host(),
-    };
-    section.render()
+    let plan = NetworkPlan::new(project, &names(""), &host()).unwrap();
+
+    render::host_file(project, &names(excluded), &plan.planned)
 }
 
 #[test]
-fn the_file_makes_each_network_a_bridge_with_its_subnet() {
-    let project = parse("services: {web: {image: box}}\nnetworks: {unused: {}}");
-    let mut plan = Plan::new(&project, &names("web"), &host()).unwrap();
-    let text = networks_section(&project, &mut plan);
+fn compose_can_neither_replace_a_network_nor_find_a_reason_to_recreate_a_service() {
+    let expected =
+        "networks:\n  \"back\": !override {\"external\":true,\"name\":\"${COMPOSE_PROJECT_NAME}_back\"}\n";
+    assert_eq!(services_section(&project("", "internal: true"), ""), expected);
 
-    let expected = r#"networks:
-  "default":
-    driver: bridge
-    enable_ipv6: false
-    driver_opts: {"com.docker.network.bridge.trusted_host_interfaces":"weave","com.docker.network.driver.mtu":"1376"}
-    ipam:
-      driver: weave
-      config: [{"gateway":"10.40.0.1","subnet":"10.40.0.0/22"}]
-"#;
-    assert!(text.ends_with(expected), "{text}");
-    assert!(plan.warnings.is_empty() && !plan.needs_down);
+    let request = docker_request("internal: true");
+    assert_eq!(request["IPAM"]["Config"][0]["Subnet"], "10.40.0.0/22");
+    assert_eq!(request["Labels"]["com.docker.compose.network"], "back");
+    assert!(request["Labels"]["com.docker.compose.config-hash"].is_null());
+}
 
-    let held: Vec<String> = render::held_networks(&text)
-        .map(|name| name.to_string())
-        .collect();
-    assert_eq!(held, ["shop_default"]);
+#[test]
+fn only_an_unused_bridge_of_the_project_is_replaced() {
+    assert_eq!(planned("name: shop_idle").outdated, ["shop_idle"]);
+    assert!(planned("name: ready").outdated.is_empty());
+}
 
-    assert!(planned("name: shop_old, driver: overlay").needs_down);
+#[test]
+fn the_replacement_of_an_external_bridge_keeps_its_subnet() {
+    let expected = ["weave network create proxy --subnet 172.25.0.0/24"];
+
+    assert_eq!(planned("external: true, name: proxy").preparations, expected);
 }
 
 #[test]
@@ -121,12 +126,6 @@ fn links_are_repeated_as_external_links() {
 }
 
 #[test]
-fn a_service_changes_with_the_options_of_its_network() {
-    let section = |settings| services_section(&project(settings, ""), "");
-    assert_ne!(section(""), section("ipv4_address: 172.22.1.5"));
-}
-
-#[test]
 fn external_and_foreign_networks_stay() {
     for (network, warns, needs_creating) in [
         ("driver: macvlan", true, false),
@@ -137,7 +136,7 @@ fn external_and_foreign_networks_stay() {
         ("external: true, name: weave", false, false),
     ] {
         let plan = planned(network);
-        assert!(plan.moves.is_empty(), "{network}");
+        assert!(plan.planned.is_empty(), "{network}");
         assert_eq!(!plan.warnings.is_empty(), warns, "{network}");
         assert_eq!(!plan.preparations.is_empty(), needs_creating, "{network}");
     }
@@ -146,37 +145,43 @@ fn external_and_foreign_networks_stay() {
 #[test]
 fn ipv4_settings_stay_and_those_of_ipv6_are_dropped() {
     let own = "driver_opts: {com.docker.network.driver.mtu: '1300'}, ipam: {config: [{subnet: 172.22.1.0/24, gateway: 172.22.1.9}]}";
-    let mut plan = planned(own);
-    let text = networks_section(&project("", own), &mut plan);
-    assert!(text.contains("172.22.1.9") && !text.contains("mtu"), "{text}");
-    assert!(plan.warnings.is_empty());
+    let request = docker_request(own);
+    assert_eq!(request["IPAM"]["Config"][0]["Gateway"], "172.22.1.9");
+    assert_eq!(request["Options"]["com.docker.network.driver.mtu"], "1300");
+    assert!(planned(own).warnings.is_empty());
 
     let both =
         "driver: bridge, ipam: {driver: weave, config: [{subnet: 172.22.1.0/24}, {subnet: 'fd00::/64'}]}";
-    let mut plan = planned(both);
-    let text = networks_section(&project("", both), &mut plan);
-    assert!(
-        text.contains("config: !override [{\"gateway\":\"172.22.1.1\",\"subnet\":\"172.22.1.0/24\"}]"),
-        "{text}"
+    assert_eq!(
+        docker_request(both)["IPAM"]["Config"].as_array().unwrap().len(),
+        1
     );
-    assert_eq!(plan.warnings.len(), 1);
-    let unchanged = project("ipv6_address: 'fd00::5'", both);
-    assert!(plan.verify(&unchanged, &host()).is_err());
-    assert!(services_section(&unchanged, "").contains(r#"{"back":{"ipv6_address":""}}"#));
+    assert_eq!(planned(both).warnings.len(), 1);
+
+    let with_address = project("ipv6_address: 'fd00::5'", both);
+    assert!(services_section(&with_address, "").contains(r#"{"back":{"ipv6_address":""}}"#));
 }
 
 #[test]
 fn docker_gets_ipv6_if_the_project_asks_for_it_and_always_a_gateway() {
-    for (network, expected) in [
-        ("", "enable_ipv6: false"),
-        ("enable_ipv6: true", "enable_ipv6: true"),
-        (
-            "internal: true, driver_opts: {com.docker.network.bridge.gateway_mode_ipv4: isolated}",
-            r#"gateway_mode_ipv4":"nat""#,
-        ),
+    let mode = "com.docker.network.bridge.gateway_mode_ipv4";
+    let isolated = format!("internal: true, driver_opts: {{{mode}: isolated}}");
+
+    assert_eq!(docker_request("")["EnableIPv6"], json!(false));
+    assert_eq!(docker_request("enable_ipv6: true")["EnableIPv6"], json!(true));
+    assert_eq!(docker_request(&isolated)["Options"][mode], "nat");
+}
+
+#[test]
+fn a_network_with_containers_or_of_others_is_never_replaced() {
+    for (network, advice) in [
+        ("name: shop_old", "-p shop down"),
+        ("name: proxy", "docker network rm proxy"),
     ] {
-        let text = networks_section(&project("", network), &mut planned(network));
-        assert!(text.contains(expected), "{text}");
+        let text = NetworkPlan::new(&project("", network), &names("db"), &host())
+            .unwrap_err()
+            .text;
+        assert!(text.contains(advice), "{text}");
     }
 }
 
@@ -189,10 +194,6 @@ fn a_network_is_refused_only_if_this_host_uses_it() {
         ),
         ("name: weave", "external: true"),
         (
-            "name: shop_old, ipam: {config: [{subnet: 172.25.0.0/24}]}",
-            "docker compose down",
-        ),
-        (
             "driver_opts: {com.docker.network.bridge.enable_icc: 'false'}",
             "policy",
         ),
@@ -201,7 +202,7 @@ fn a_network_is_refused_only_if_this_host_uses_it() {
             "Remove the option",
         ),
     ] {
-        let plan = |here| Plan::new(&project("", network), &names(here), &host());
+        let plan = |here| NetworkPlan::new(&project("", network), &names(here), &host());
         let text = plan("db").unwrap_err().text;
         assert!(text.contains(advice), "{text}");
         assert!(plan("").unwrap().warnings[0].contains(advice));
@@ -241,7 +242,7 @@ fn tied_services_are_listed_once_and_never_split() {
         [names("app backup db debug dump vpn")]
     );
 
-    let check = |services| placed(Some(services), "")?.check_ties("setup");
+    let check = |services| placed(Some(services), "")?.check_ties(Some(&"setup".to_owned()));
     for services in ["", "web cache", "app vpn", "db debug dump"] {
         assert_eq!(check(services), Ok(()));
     }
@@ -255,30 +256,74 @@ fn tied_services_are_listed_once_and_never_split() {
     }
 }
 
+fn running_elsewhere(service: &str) -> History {
+    History {
+        running: Running {
+            elsewhere: [(service.to_owned(), names("h2"))].into(),
+            ..Running::default()
+        },
+        ..History::default()
+    }
+}
+
 #[test]
-fn a_service_with_a_volume_is_doubled_only_by_choice() {
-    let running = |service: &str| Running {
-        elsewhere: [(service.to_owned(), names("h2"))].into(),
-        ..Running::default()
-    };
-    let mut unchosen = placed(None, "").unwrap();
-    assert_eq!(unchosen.check_doubles(&running("web"), "setup"), Ok(()));
-    let text = unchosen.check_doubles(&running("db"), "setup").unwrap_err().text;
+fn a_user_without_a_choice_is_told_which_services_remain() {
+    let check = |service| placed(None, "")?.check_volumes(&running_elsewhere(service), &names(""), "setup");
+    assert_eq!(check("web"), Ok(()));
+
+    let text = check("db").unwrap_err().text;
     assert!(
         text.contains("db (on h2)") && text.ends_with("setup app cache vpn web"),
         "{text}"
     );
-    let mut chosen = placed(Some("db debug dump"), "").unwrap();
-    assert_eq!(chosen.check_doubles(&running("db"), "setup"), Ok(()));
-    assert!(chosen.warnings.last().unwrap().contains("db (on h2)"));
 }
 
 #[test]
-fn a_choice_holds_only_on_its_host() {
-    let text = Choice::Only(names("db removed")).record("h1");
-    let read = |host| Choice::recorded(&text, host, &project("", ""));
-    assert_eq!(read("h1"), Ok(Some(Choice::Only(names("db")))));
-    assert!(read("h2").is_err());
+fn a_service_with_a_volume_moves_or_doubles_only_with_the_option() {
+    let with_db = |change: fn(&mut History) -> &mut Services| {
+        let mut history = History::default();
+        change(&mut history).insert("db".to_owned());
+        history
+    };
+
+    for (here, history) in [
+        ("db debug dump", running_elsewhere("db")),
+        ("db debug dump", with_db(|history| &mut history.placed_elsewhere)),
+        ("db debug dump", with_db(|history| &mut history.listed_elsewhere)),
+        ("web", with_db(|history| &mut history.placed_here)),
+        ("web", with_db(|history| &mut history.traces_here)),
+    ] {
+        let placement = placed(Some(here), "").unwrap();
+        let text = placement
+            .check_volumes(&history, &names(""), "setup")
+            .unwrap_err()
+            .text;
+
+        assert!(text.contains("--new-volumes db"), "{history:?}: {text}");
+        assert_eq!(placement.check_volumes(&history, &names("db"), "setup"), Ok(()));
+    }
+
+    // The option is needed only once.
+    let mut doubled = running_elsewhere("db");
+    doubled.placed_here = names("db");
+    let placement = placed(Some("db debug dump"), "").unwrap();
+    assert_eq!(placement.check_volumes(&doubled, &names(""), "setup"), Ok(()));
+}
+
+#[test]
+fn a_service_without_a_host_is_never_passed_over_in_silence() {
+    let project = parse("services: {db: {}, queue: {}, tool: {profiles: [tools]}}");
+    let mut placement = Placement::new(&project, Some(&Choice::Only(names("db"))), "", |_| false).unwrap();
+
+    let host_map = HostMap([("one".to_owned(), names("db"))].into());
+    let text = placement.check_host_map(&project, &host_map).unwrap_err().text;
+    assert!(text.starts_with("No host would run queue."), "{text}");
+
+    placement.warn_of_unplaced(&History {
+        known: Some(names("db")),
+        ..History::default()
+    });
+    assert!(matches!(&placement.warnings[..], [only] if only.starts_with("queue runs on no other host")));
 }
 
 #[test]
@@ -312,7 +357,7 @@ fn the_line_in_a_linked_env_file_leaves_no_trace() {
             && !dotenv::set_files(&link, Origin::Project, Some("a:b")).unwrap()
     );
     let read = || fs::read_to_string(directory.path().join("settings")).unwrap();
-    assert!(read().starts_with(&format!("{own}COMPOSE_FILE='a:b' #")));
+    assert!(read().starts_with(&format!("{own}COMPOSE_FILE=\"a:b\" #")));
     assert_eq!(dotenv::value(&read(), "COMPOSE_FILE").unwrap(), "a");
     dotenv::set_files(&link, Origin::Project, None).unwrap();
     assert_eq!(read(), own);
@@ -337,86 +382,69 @@ fn a_link_out_of_the_project_is_followed_only_if_the_user_names_it() {
     assert!(dotenv::set_files(&link, Origin::User, Some("a")).unwrap());
 }
 
-/// Writes the file as `setup` does.
-fn write(selection: &Selection) -> Result<Files, Failure> {
-    let files = Files::find(selection)?;
-    fs::write(&files.target, files.marked("networks: {}\n")).unwrap();
-    Ok(files)
-}
-
-#[test]
-fn edited_files_are_never_replaced() {
+/// Returns a directory with an empty Compose file, and the options that select it.
+fn empty_project() -> (tempfile::TempDir, Selection) {
     let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("compose.yaml"), "").unwrap();
+
     let selection = Selection {
         directory: Some(directory.path().to_owned()),
         ..Selection::default()
     };
-    fs::write(directory.path().join("compose.yaml"), "").unwrap();
-    for (name, sources) in [("compose.override.yaml", 1), ("compose.weave.yaml", 2)] {
-        write(&selection).unwrap();
-        let again = write(&selection).unwrap();
-        assert!(again.target.ends_with(name), "{again:?}");
-        assert_eq!(again.sources.len(), sources);
-        fs::write(
-            &again.target,
-            fs::read_to_string(&again.target).unwrap() + "# mine\n",
-        )
+    (directory, selection)
+}
+
+#[test]
+fn the_override_file_is_recognised_until_it_is_edited() {
+    let (_directory, selection) = empty_project();
+    let path = Files::find(&selection)
+        .unwrap()
+        .refer_to_placement("shop")
+        .unwrap()
         .unwrap();
-    }
-    assert!(write(&selection).is_err());
+
+    let again = Files::find(&selection).unwrap();
+    assert_eq!(
+        (again.sources.len(), again.loading),
+        (1, Loading::Override(path.clone()))
+    );
+
+    fs::write(&path, fs::read_to_string(&path).unwrap() + "# mine\n").unwrap();
+    assert!(Files::find(&selection).is_err());
 }
 
 #[test]
-fn listed_projects_get_a_file_each() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = |name: &str| directory.path().join(name);
-    for (main, target) in [("a.yml", "compose.weave.yaml"), ("b.yml", "b.weave.yaml")] {
-        let by_option = Selection {
-            files: vec![path(main)],
-            ..Selection::default()
-        };
-        let files = write(&by_option).unwrap();
-        assert!(files.target == path(target) && !files.is_listed && !files.is_automatic);
+fn the_users_override_file_stays_in_front_of_the_placement() {
+    let (directory, selection) = empty_project();
+    fs::write(directory.path().join("compose.override.yaml"), "# mine").unwrap();
 
-        let list = by_option.join(&files.followed_by(&files.target));
-        fs::write(path("env"), format!("export COMPOSE_FILE=\"{list}\" # both\n")).unwrap();
-        let by_variable = Selection {
-            env_files: vec![path("env")],
-            ..Selection::default()
-        };
-        let files = write(&by_variable).unwrap();
-        assert!(files.is_listed && files.sources == [path(main)]);
+    for _ in 0..2 {
+        let files = Files::find(&selection).unwrap();
+        let line = fs::read_to_string(files.refer_to_placement("shop").unwrap().unwrap()).unwrap();
+
+        assert_eq!(files.sources.len(), 2);
+        assert!(
+            line.starts_with("COMPOSE_FILE=\"compose.yaml:compose.override.yaml:${WEAVE_DATA_DIR"),
+            "{line}"
+        );
     }
 }
 
 #[test]
-fn the_projects_env_file_cannot_choose_another_directory() {
-    let directory = tempfile::tempdir().unwrap();
-    let project = directory.path().join("project");
-    fs::create_dir(&project).unwrap();
-    std::os::unix::fs::symlink("..", project.join("up")).unwrap();
+fn the_projects_env_file_cannot_choose_where_weave_writes() {
+    let (directory, selection) = empty_project();
+    let env_file = directory.path().join(".env");
+    fs::write(
+        &env_file,
+        "COMPOSE_FILE=../compose.yaml:../compose.override.yaml\n",
+    )
+    .unwrap();
 
-    let by_project = Selection {
-        directory: Some(project.clone()),
-        ..Selection::default()
-    };
-    let by_user = Selection {
-        env_files: vec![project.join(".env")],
-        directory: Some(project.clone()),
-        ..Selection::default()
-    };
-
-    for (list, is_inside) in [
-        ("compose.yaml:compose.weave.yaml", true),
-        ("compose.yaml:../compose.weave.yaml", false),
-        ("compose.yaml:up/compose.weave.yaml", false),
-        ("../compose.yaml", false),
-    ] {
-        fs::write(project.join(".env"), format!("COMPOSE_FILE={list}\n")).unwrap();
-
-        assert_eq!(Files::find(&by_project).is_ok(), is_inside, "{list}");
-        assert!(Files::find(&by_user).is_ok(), "{list}");
-    }
+    let written = Files::find(&selection)
+        .unwrap()
+        .refer_to_placement("shop")
+        .unwrap();
+    assert_eq!(written, Some(env_file));
 }
 
 #[test]

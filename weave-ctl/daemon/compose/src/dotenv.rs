@@ -5,6 +5,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
+use crate::read_project_file;
+
 /// End of weave's line.
 const MARKER: &str = " # Added by 'weave compose setup'.";
 
@@ -12,8 +14,13 @@ fn is_ours(line: &str) -> bool {
     line.trim_end().ends_with(MARKER)
 }
 
+/// Returns the user's part of a file with variables.
+pub(crate) fn without_our_line(text: &str) -> String {
+    text.split_inclusive('\n').filter(|line| !is_ours(line)).collect()
+}
+
 /// Returns the last value of a variable. The user's own lines come before weave's, which is derived from them.
-pub(super) fn value(text: &str, name: &str) -> Option<String> {
+pub(crate) fn value(text: &str, name: &str) -> Option<String> {
     let is_assignment = |line: &&str| {
         let key = line
             .split_once('=')
@@ -30,17 +37,17 @@ pub(super) fn value(text: &str, name: &str) -> Option<String> {
 }
 
 /// Source of the path of a file with variables.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Origin {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
     /// The user has named the file with `--env-file`.
     User,
     /// The project has come with the file as `.env`. Its author must not decide where weave writes.
     Project,
 }
 
-/// Refuses a symbolic link, unless it leads to an existing file in or below its own directory.
-fn check_link(path: &Path) -> io::Result<()> {
-    if !path.is_symlink() {
+/// Refuses a project's symbolic link, unless it leads to an existing file beside it. Below it is `.git`, for example.
+pub(crate) fn check_link(path: &Path, origin: Origin) -> io::Result<()> {
+    if origin == Origin::User || !path.is_symlink() {
         return Ok(());
     }
 
@@ -48,39 +55,36 @@ fn check_link(path: &Path) -> io::Result<()> {
     let directory = path.parent().unwrap_or(&path).canonicalize()?;
     if path
         .canonicalize()
-        .is_ok_and(|target| target.starts_with(directory))
+        .is_ok_and(|target| target.parent() == Some(&directory))
     {
         return Ok(());
     }
 
     Err(io::Error::other(
-        "it is a link to no file of the project. If you trust where it leads, repeat this command with '--env-file .env'",
+        "it is a link to no file in the same directory. If you trust where it leads, repeat this command with '--env-file .env'",
     ))
 }
 
 /// Makes weave's line the last one, with this value of `COMPOSE_FILE`, or removes it. Returns whether the file has changed.
-pub(super) fn set_files(path: &Path, origin: Origin, list: Option<&str>) -> io::Result<bool> {
-    let old = match fs::read_to_string(path) {
+pub(crate) fn set_files(path: &Path, origin: Origin, list: Option<&str>) -> io::Result<bool> {
+    let old = match read_project_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         result => Some(result?),
     };
 
-    let lines = old.iter().flat_map(|text| text.split_inclusive('\n'));
-    let mut new = String::from_iter(lines.filter(|line| !is_ours(line)));
+    let mut new = without_our_line(old.as_deref().unwrap_or_default());
     if let Some(list) = list {
         // An empty file of the user gets a blank line, so that it is not removed with weave's line.
         if old.as_ref().is_some_and(|old| !old.ends_with('\n')) {
             new.push('\n');
         }
-        new += &format!("COMPOSE_FILE='{list}'{MARKER}\n");
+        new += &format!("COMPOSE_FILE=\"{list}\"{MARKER}\n");
     }
     if new == old.unwrap_or_default() {
         return Ok(false);
     }
 
-    if origin == Origin::Project {
-        check_link(path)?;
-    }
+    check_link(path, origin)?;
     if new.is_empty() {
         return fs::remove_file(path).map(|()| true);
     }

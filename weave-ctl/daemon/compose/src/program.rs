@@ -1,25 +1,29 @@
 //! Runs Compose.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use tokio::process::Command;
 
-use super::project::Project;
-use super::{Selection, TIMEOUT, draft, render};
-use crate::Failure;
+use crate::files::LIST;
+use crate::project::Project;
+use crate::setup::draft;
+use crate::{Failure, Selection, TIMEOUT, render};
+
+/// Options of `config` that select the services of all profiles.
+const ALL_PROFILES: [&str; 2] = ["--profile", "*"];
 
 /// Ways to run Compose, the preferred one first: program and first argument.
 const PROGRAMS: [(&str, Option<&str>); 2] = [("docker", Some("compose")), ("docker-compose", None)];
 
 /// Installed Compose, for one project.
-pub(super) struct Compose<'a> {
+pub(crate) struct Compose {
     program: &'static str,
     subcommand: Option<&'static str>,
-    selection: &'a Selection,
+    pub selection: Selection,
 }
 
-impl<'a> Compose<'a> {
-    pub async fn find(selection: &'a Selection) -> Result<Self, Failure> {
+impl Compose {
+    pub async fn find(selection: &Selection) -> Result<Self, Failure> {
         for (program, subcommand) in PROGRAMS {
             let mut command = Command::new(program);
             command.args(subcommand).args(["version", "--short"]);
@@ -34,7 +38,7 @@ impl<'a> Compose<'a> {
                     return Ok(Self {
                         program,
                         subcommand,
-                        selection,
+                        selection: selection.clone(),
                     });
                 }
                 Err(_) => {}
@@ -71,37 +75,68 @@ impl<'a> Compose<'a> {
         words
     }
 
+    /// Returns a command that runs Compose for these files; with none, for those that Compose finds by itself.
+    pub fn command(&self, files: &[PathBuf]) -> Command {
+        let mut command = Command::new(self.program);
+
+        // `-f` changes where Compose looks for `.env`, so it is used only if the user does.
+        let named = if self.selection.files.is_empty() {
+            &[]
+        } else {
+            files
+        };
+        command.args(self.words(named).iter().skip(1));
+        if named.is_empty() && !files.is_empty() {
+            command.env(LIST, self.selection.join(files));
+        }
+
+        // Projects use ${PWD} for their own directory, and the agent of a deployment changes that without a shell.
+        if let Ok(current) = std::env::current_dir() {
+            let inherited = std::env::var_os("PWD").and_then(|path| Path::new(&path).canonicalize().ok());
+
+            if inherited.as_ref() != Some(&current) {
+                command.env("PWD", current);
+            }
+        }
+
+        command
+    }
+
     /// Reads the project that consists of these files, with the services of all profiles.
     pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Failure> {
-        let text = match self.config(files, &[]).await {
+        let text = match self.config(files, &ALL_PROFILES, &[]).await {
             Err(error) => self.config_of_unused(files).await.map_err(|_| error)?,
             Ok(text) => text,
         };
+
         Project::parse(&text)
+    }
+
+    /// Reads the services that `up` would start.
+    pub async fn read_active(&self, files: &[PathBuf]) -> Result<Project, Failure> {
+        Project::parse(&self.config(files, &[], &[]).await?)
     }
 
     /// Reads a project whose services cannot all run at once: some lack their `env_file`, or have the same `container_name`.
     async fn config_of_unused(&self, files: &[PathBuf]) -> Result<String, Failure> {
-        let names = self.config(files, &["--no-consistency", "--services"]).await?;
-        let main = files.first().cloned().unwrap_or_default();
-        let extra = draft(&main, &render::without_env_files(names.lines())).map_err(Failure::error)?;
+        let names = self
+            .config(files, &ALL_PROFILES, &["--no-consistency", "--services"])
+            .await?;
+        let extra = draft(&render::without_env_files(names.lines()))?;
         let all = [files, &[extra.path().to_owned()]].concat();
-        self.config(&all, &["--no-consistency"]).await
+
+        self.config(&all, &ALL_PROFILES, &["--no-consistency"]).await
     }
 
-    async fn config(&self, files: &[PathBuf], options: &[&str]) -> Result<String, Failure> {
-        let mut command = Command::new(self.program);
-        // `-f` changes where Compose looks for `.env`, so it is used only if the user does.
-        let words = if self.selection.files.is_empty() {
-            command.env("COMPOSE_FILE", self.selection.join(files));
-            self.words(&[])
-        } else {
-            self.words(files)
-        };
-        command
-            .args(words.iter().skip(1))
-            .args(["--profile", "*", "config"])
-            .args(options);
+    async fn config(
+        &self,
+        files: &[PathBuf],
+        profiles: &[&str],
+        options: &[&str],
+    ) -> Result<String, Failure> {
+        let mut command = self.command(files);
+        command.args(profiles).arg("config").args(options);
+
         output(command).await
     }
 }

@@ -2,19 +2,26 @@
 
 use std::path::Path;
 
-use super::project::{Project, Service, Services, join, quoted};
+use crate::project::{Project, Service, Services, join, quoted};
 
 /// Something that two services can share only on one host.
 #[derive(Debug)]
-pub(super) struct Tie {
+pub(crate) struct Tie {
     pub services: [String; 2],
     /// The shared resource, for messages.
     pub shared: String,
     pub is_volume: bool,
 }
 
+impl Tie {
+    /// Returns whether either end is among these services.
+    pub fn touches(&self, services: &Services) -> bool {
+        self.services.iter().any(|name| services.contains(name))
+    }
+}
+
 /// Returns the ties of the `active` services. `is_copied` says whether a path comes to each host with the project.
-pub(super) fn ties(project: &Project, active: &Services, is_copied: impl Fn(&Path) -> bool) -> Vec<Tie> {
+pub(crate) fn ties(project: &Project, active: &Services, is_copied: impl Fn(&Path) -> bool) -> Vec<Tie> {
     let mut ties = Vec::new();
     for (name, service) in project.services.iter().filter(|(name, _)| active.contains(*name)) {
         for (other_name, other) in project.services.iter().filter(|(other, _)| *other != name) {
@@ -84,7 +91,7 @@ fn shared_volume<'a>(
 }
 
 /// Returns the sets of services that ties connect.
-pub(super) fn groups(ties: &[Tie]) -> Vec<Services> {
+pub(crate) fn groups(ties: &[Tie]) -> Vec<Services> {
     let mut groups = Vec::<Services>::new();
     for tie in ties {
         let mut merged = Services::from(tie.services.clone());
@@ -97,7 +104,7 @@ pub(super) fn groups(ties: &[Tie]) -> Vec<Services> {
 }
 
 /// Returns one warning for each way in which `active` services see only their own host.
-pub(super) fn warnings(project: &Project, active: &Services) -> Vec<String> {
+pub(crate) fn warnings(project: &Project, active: &Services) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut warn = |applies: fn(&Service) -> bool, text: &str| {
         let found = active

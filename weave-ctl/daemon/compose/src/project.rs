@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weave_docker::container::is_part_of_host;
 
@@ -17,7 +17,7 @@ pub type Services = BTreeSet<String>;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Project {
+pub(crate) struct Project {
     pub name: String,
     pub services: BTreeMap<String, Service>,
     /// Networks that services use, by their keys in the file.
@@ -27,7 +27,7 @@ pub(super) struct Project {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Volume {
+pub(crate) struct Volume {
     driver: String,
     driver_opts: BTreeMap<String, String>,
 }
@@ -43,15 +43,16 @@ impl Volume {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Service {
+pub(crate) struct Service {
     pub image: String,
     pub build: Option<Value>,
     pub container_name: String,
+    pub hostname: String,
     pub labels: BTreeMap<String, String>,
     pub profiles: BTreeSet<String>,
     pub scale: Option<u64>,
     pub deploy: Value,
-    pub networks: BTreeMap<String, Option<StaticAddresses>>,
+    pub networks: BTreeMap<String, Option<ServiceNetwork>>,
     pub network_mode: String,
     /// `SERVICE[:ALIAS]`.
     pub links: Vec<String>,
@@ -67,6 +68,13 @@ impl Service {
         self.scale.or(self.deploy["replicas"].as_u64()).unwrap_or(1)
     }
 
+    /// Returns whether the user has declared that the service needs none of the data in its volumes.
+    pub fn ignores_volumes(&self) -> bool {
+        self.labels
+            .get("weave.volumes")
+            .is_some_and(|value| value == "ignore")
+    }
+
     /// Returns whether this service needs the image that the service `name` builds.
     pub fn needs_image_of(&self, name: &str, builder: &Self) -> bool {
         let Some(build) = &self.build else {
@@ -77,20 +85,24 @@ impl Service {
     }
 }
 
+/// Settings of a service on one of its networks.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct StaticAddresses {
+pub(crate) struct ServiceNetwork {
+    pub aliases: Vec<String>,
     pub ipv4_address: String,
     pub ipv6_address: String,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
-pub(super) enum Mount {
+pub(crate) enum Mount {
     /// `[SOURCE:]TARGET[:MODE]`.
     Short(String),
     Long {
         source: Option<String>,
+        #[serde(default)]
+        target: String,
         #[serde(default)]
         read_only: bool,
     },
@@ -105,6 +117,14 @@ impl Mount {
         }
     }
 
+    /// Returns the path in the container.
+    pub fn target(&self) -> &str {
+        match self {
+            Self::Short(text) => text.split(':').nth(1).unwrap_or(text),
+            Self::Long { target, .. } => target,
+        }
+    }
+
     pub fn is_writable(&self) -> bool {
         match self {
             Self::Short(text) => !text.split([':', ',']).skip(2).any(|mode| mode == "ro"),
@@ -113,9 +133,9 @@ impl Mount {
     }
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Network {
+pub(crate) struct Network {
     /// Name in Docker.
     pub name: String,
     pub driver: String,
@@ -125,18 +145,19 @@ pub(super) struct Network {
     pub enable_ipv4: Option<bool>,
     pub enable_ipv6: bool,
     pub ipam: Ipam,
+    pub labels: BTreeMap<String, String>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Ipam {
+pub(crate) struct Ipam {
     pub driver: String,
     /// Objects with `subnet`, `gateway`, `ip_range` and `aux_addresses`.
     pub config: Vec<Value>,
 }
 
 /// Parses a document of YAML.
-pub(super) fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
+pub(crate) fn from_yaml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
     serde_saphyr::from_str(text).map_err(|error| failure!("Cannot read the Compose project: {error}"))
 }
 
@@ -144,6 +165,15 @@ impl Project {
     /// Parses the output of `config`, and adds what Compose leaves implicit.
     pub fn parse(text: &str) -> Result<Self, Failure> {
         let mut project = from_yaml::<Self>(text)?;
+
+        // Names appear in commands that weave suggests.
+        if let Some(name) = project.services.keys().find(|name| name.starts_with('-')) {
+            bail!(
+                "The service {} has a name that looks like an option. Rename it.",
+                quoted(name)
+            );
+        }
+
         let Self {
             name,
             services,
@@ -169,6 +199,28 @@ impl Project {
         Ok(project)
     }
 
+    pub fn service_names(&self) -> Services {
+        self.services.keys().cloned().collect()
+    }
+
+    /// Returns the names by which the services can be looked up.
+    pub fn dns_names(&self) -> Vec<String> {
+        let mut names = self.service_names();
+
+        for service in self.services.values() {
+            names.extend([service.container_name.clone(), service.hostname.clone()]);
+            names.extend(
+                service
+                    .networks
+                    .values()
+                    .flatten()
+                    .flat_map(|network| network.aliases.clone()),
+            );
+        }
+
+        names.into_iter().filter(|name| !name.is_empty()).collect()
+    }
+
     /// Returns the static IPv4 addresses of all services on a network, wherever they run.
     pub fn static_addresses(&self, network: &str) -> BTreeSet<&String> {
         let given = self
@@ -181,11 +233,7 @@ impl Project {
 
     /// Returns the mounts of a service whose data stay on one host, each after its volume's name or its path.
     pub fn local_mounts<'a>(&self, service: &'a Service) -> Vec<(&'a str, &'a Mount)> {
-        if service
-            .labels
-            .get("weave.volumes")
-            .is_some_and(|value| value == "ignore")
-        {
+        if service.ignores_volumes() {
             return Vec::new();
         }
         let is_shared = |source: &str| matches!(self.volumes.get(source), Some(Some(volume)) if volume.is_shared_storage());
@@ -201,7 +249,7 @@ impl Project {
 
 /// Returns a name that the project has chosen, for a message. Unless it is a single word, it is quoted and shortened, so that it
 /// cannot pass for weave's own advice.
-pub(super) fn quoted(name: &str) -> String {
+pub(crate) fn quoted(name: &str) -> String {
     const MAX_CHARACTERS: usize = 80;
 
     if name.chars().all(|c| c.is_alphanumeric() || "-_./:@".contains(c)) {
@@ -212,6 +260,6 @@ pub(super) fn quoted(name: &str) -> String {
 }
 
 /// Joins names for a message.
-pub(super) fn join<'a>(names: impl IntoIterator<Item = &'a String>, separator: &str) -> String {
+pub(crate) fn join<'a>(names: impl IntoIterator<Item = &'a String>, separator: &str) -> String {
     Vec::from_iter(names.into_iter().map(String::as_str)).join(separator)
 }

@@ -1,120 +1,125 @@
-//! Text of the override file. Values are written as JSON, which is also YAML. No I/O.
+//! Text of the Compose files that weave writes. Values are written as JSON, which is also YAML. No I/O.
 
 use std::collections::BTreeSet;
 
 use serde_json::json;
 use weave_docker::container::service_link;
-use weave_docker::plugin::options::SETUP_LABEL;
-use weave_types::network::NetworkName;
+use weave_docker::placement::ROOT_EXPRESSION;
 
-use super::files::checksum;
-use super::plan::{BRIDGE, Host, Move};
-use super::project::{Project, Service, Services};
-
-/// Beginning of the comment with the names of the networks that this host holds for the project.
-const HELD: &str = "# This host keeps these networks until 'weave compose undo':";
-
-/// Beginning of the comment with the name of the project.
-const PROJECT: &str = "# The subnets below belong to the project ";
+use crate::networks::PlannedNetwork;
+use crate::project::{Project, Service, Services};
+use crate::saved::{EMPTY_FILE, HOST_FILE};
 
 /// Keys for which Compose needs a container, a volume or a file on this host, even if the service has no replicas.
-const LOCAL_KEYS: [&str; 5] = ["volumes", "volumes_from", "ipc", "pid", "env_file"];
+const LOCAL_KEYS: [&str; 7] = [
+    "volumes",
+    "volumes_from",
+    "ipc",
+    "pid",
+    "env_file",
+    "secrets",
+    "configs",
+];
 /// Keys that a service with a profile loses, because `up` would otherwise ignore its containers. The others may be valid only
 /// with that profile.
 const PROFILE_KEYS: [&str; 4] = ["profiles", "depends_on", "links", "container_name"];
 
-/// Returns the section `networks`, which Compose merges into the user's definitions. `driver` is weave's IPAM driver.
-pub(super) fn networks(moves: &[Move], driver: &str) -> String {
-    if moves.is_empty() {
+/// Returns the override file for a project whose main file has this name. It depends neither on the host nor on the services.
+///
+/// An override file cannot load another one, and what `extends` loads can't remove the user's keys. So it discards all that Compose
+/// has read so far, and includes the main file again, followed by this host's. The list begins with an empty file, because older
+/// versions of Compose, such as 2.27, take the main file in that place for a cycle.
+pub(crate) fn override_file(main: &str) -> String {
+    format!(
+        r#"# Loads this host's placement. The file is the same on all hosts, so you can copy and commit it.
+# Where 'weave compose setup' has not run, Compose starts nothing. To run without weave, use '-f {main}'.
+include:
+  - project_directory: .
+    env_file: /dev/null # Compose has already read the variables, perhaps from another file than .env.
+    path:
+      - "{ROOT_EXPRESSION}/${{COMPOSE_PROJECT_NAME}}/{EMPTY_FILE}"
+      - "{main}"
+      - "{ROOT_EXPRESSION}/${{COMPOSE_PROJECT_NAME}}/{HOST_FILE}"
+services: !override {{}}
+networks: !override {{}}
+volumes: !override {{}}
+secrets: !override {{}}
+configs: !override {{}}
+"#
+    )
+}
+
+/// Returns the file that Compose loads after the user's on this host.
+pub(crate) fn host_file(project: &Project, excluded: &Services, networks: &[PlannedNetwork]) -> String {
+    let services = ServicesSection {
+        project,
+        excluded,
+        networks,
+    };
+
+    services.render() + &networks_section(project, networks)
+}
+
+/// Declares the networks external. Compose then never replaces them, not even for a command with `-f` that lacks this file.
+fn networks_section(project: &Project, networks: &[PlannedNetwork]) -> String {
+    if networks.is_empty() {
         return "networks: {}\n".to_owned();
     }
 
-    let mut text = HELD.to_owned();
-    for network in moves.iter().filter(|network| network.is_held) {
-        text += &format!(" {}", network.name);
-    }
-    text += "\nnetworks:\n";
-
-    for network in moves {
-        text += &format!("  {}:\n    driver: {BRIDGE}\n", json!(network.key));
-        text += &format!("    enable_ipv6: {}\n", network.has_ipv6);
-        if !network.options.is_empty() {
-            text += &format!("    driver_opts: {}\n", json!(network.options));
-        }
-
-        // Without the tag, Compose would keep the user's entries beside these.
-        let tag = if network.replaces_subnets {
-            "!override "
+    let mut text = "networks:\n".to_owned();
+    for network in networks {
+        // A project that runs under another name must not join these networks.
+        let name = if network.name == format!("{}_{}", project.name, network.key) {
+            format!("${{COMPOSE_PROJECT_NAME}}_{}", network.key)
         } else {
-            ""
+            network.name.clone()
         };
-        text += &format!("    ipam:\n      driver: {driver}\n");
-        text += &format!("      config: {tag}{}\n", json!(network.subnets));
+
+        text += &format!(
+            "  {}: !override {}\n",
+            json!(network.key),
+            json!({"name": name, "external": true})
+        );
     }
 
     text
 }
 
-/// Returns the comment that ties a file to the name of its project.
-pub(super) fn project_line(name: &str) -> String {
-    format!("{PROJECT}{name}\n")
-}
-
-/// Returns the name of the project for which a file was written.
-pub(super) fn project_of(text: &str) -> Option<&str> {
-    text.lines().find_map(|line| line.strip_prefix(PROJECT))
-}
-
-/// Returns the names of the networks that this host has held for a file.
-pub(super) fn held_networks(text: &str) -> impl Iterator<Item = NetworkName> {
-    let line = text.lines().find_map(|line| line.strip_prefix(HELD));
-
-    line.unwrap_or_default().split_whitespace().flat_map(str::parse)
-}
-
 /// Inputs of the section `services`.
-pub(super) struct Section<'a> {
-    pub project: &'a Project,
+struct ServicesSection<'a> {
+    project: &'a Project,
     /// Services that must not start on this host.
-    pub excluded: &'a Services,
-    pub moves: &'a [Move],
-    pub host: &'a Host,
+    excluded: &'a Services,
+    networks: &'a [PlannedNetwork],
 }
 
-impl Section<'_> {
+impl ServicesSection<'_> {
     /// Returns the section; empty if no service changes.
-    pub fn render(&self) -> String {
+    ///
+    /// Most services of this host stay as they are. A command with `-f` then has no reason to recreate their containers.
+    fn render(&self) -> String {
         let mut text = String::new();
+
         for (name, service) in &self.project.services {
-            let mut lines = if self.excluded.contains(name) {
+            let lines = if self.excluded.contains(name) {
                 self.exclusion(name, service)
             } else {
-                Vec::from_iter(links(service).into_iter().chain(self.without_ipv6(service)))
+                links(service)
+                    .into_iter()
+                    .chain(self.without_ipv6(service))
+                    .collect()
             };
-            lines.extend(self.label(service));
+
             if !lines.is_empty() {
                 text += &format!("  {}:\n    {}\n", json!(name), lines.join("\n    "));
             }
         }
+
         if !text.is_empty() {
             text.insert_str(0, "services:\n");
         }
-        text
-    }
 
-    /// Returns the line with the [`SETUP_LABEL`]. Its value changes with weave's settings for the service's networks, so that
-    /// Compose recreates the containers along with those. If it only reconnects them, they lose their aliases.
-    fn label(&self, service: &Service) -> Option<String> {
-        let used = self
-            .moves
-            .iter()
-            .filter(|one| service.networks.contains_key(&one.key));
-        let settings = Vec::from_iter(used.map(|one| json!([one.key, one.options, one.subnets])));
-        if settings.is_empty() {
-            return None;
-        }
-        let labels = json!({SETUP_LABEL: checksum(&json!(settings).to_string())});
-        Some(format!("labels: {labels}"))
+        text
     }
 
     /// Returns the lines that keep a service off this host. Unlike a profile, zero replicas satisfy `depends_on`, and make
@@ -131,7 +136,7 @@ impl Section<'_> {
         }
 
         lines.extend(self.without_image(name, service));
-        lines.extend(self.without_networks(service));
+        lines.extend(["networks: !reset null", "network_mode: none"].map(str::to_owned));
         lines.extend(LOCAL_KEYS.map(|key| format!("{key}: !reset null")));
         if !service.profiles.is_empty() {
             lines.extend(PROFILE_KEYS.map(|key| format!("{key}: !reset null")));
@@ -179,29 +184,10 @@ impl Section<'_> {
         needed
     }
 
-    /// Returns the lines that keep this host off the networks of a service. Those that Docker already has stay in the
-    /// project, so that `down` removes them.
-    fn without_networks(&self, service: &Service) -> Vec<String> {
-        let exists = |key: &&String| {
-            let network = self.project.networks.get(*key);
-            network.is_some_and(|network| {
-                !network.external && self.host.docker_networks.contains_key(&network.name)
-            })
-        };
-        let kept = Vec::from_iter(service.networks.keys().filter(exists));
-        if kept.is_empty() {
-            return vec![
-                "networks: !reset null".to_owned(),
-                "network_mode: none".to_owned(),
-            ];
-        }
-        vec![format!("networks: !override {}", json!(kept))]
-    }
-
     /// Returns the line that removes a service's static IPv6 addresses on weave's networks.
     fn without_ipv6(&self, service: &Service) -> Option<String> {
         let mut networks = serde_json::Map::new();
-        for network in self.moves {
+        for network in self.networks {
             if matches!(service.networks.get(&network.key), Some(Some(given)) if !given.ipv6_address.is_empty())
             {
                 networks.insert(network.key.clone(), json!({"ipv6_address": ""}));
@@ -224,7 +210,7 @@ fn links(service: &Service) -> Option<String> {
 }
 
 /// Returns a file that removes `env_file` from these services.
-pub(super) fn without_env_files<'a>(services: impl Iterator<Item = &'a str>) -> String {
+pub(crate) fn without_env_files<'a>(services: impl Iterator<Item = &'a str>) -> String {
     let mut text = "services:\n".to_owned();
     text.extend(services.map(|name| format!("  {}:\n    env_file: !reset null\n", json!(name))));
     text

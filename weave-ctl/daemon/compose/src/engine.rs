@@ -1,0 +1,119 @@
+//! Asks this host's Docker engine about networks, volumes and containers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use weave_docker::DockerError;
+use weave_docker::http::percent_encode;
+use weave_docker::placement::{ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL};
+use weave_docker::plugin::listing::is_automatic;
+
+use crate::networks::{DockerNetwork, OWNER_LABEL, SETTINGS_LABEL};
+use crate::{Failure, Outcome};
+
+fn unanswered(error: &DockerError) -> Failure {
+    failure!("Cannot ask Docker: {error}\nDocker must run, and you must be root or in the group docker.")
+}
+
+async fn get<T: DeserializeOwned>(path: &str) -> Result<T, Failure> {
+    weave_docker::get_from_default_host(path)
+        .await
+        .map_err(|error| unanswered(&error))
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+/// Returns the query string that selects what belongs to a project.
+fn filter(project: &str) -> String {
+    let filters = json!({"label": [format!("{PROJECT_LABEL}={project}")]});
+
+    format!("filters={}", percent_encode(&filters.to_string(), b""))
+}
+
+/// Returns the engine's networks by their names. `allocators` are the names of weave's IPAM drivers.
+pub(crate) async fn networks(allocators: &[&String]) -> Result<BTreeMap<String, DockerNetwork>, Failure> {
+    let listed: Vec<Value> = get("/networks").await?;
+    let containers: Vec<Value> = get("/containers/json?all=true").await?;
+    let info: Value = get("/info").await?;
+
+    let endpoints = containers
+        .iter()
+        .filter_map(|container| container["NetworkSettings"]["Networks"].as_object());
+    let used: BTreeSet<&String> = endpoints.flat_map(|by_name| by_name.keys()).collect();
+
+    let mut networks = BTreeMap::new();
+    for network in &listed {
+        let name = text(&network["Name"]);
+        let mut configs = network["IPAM"]["Config"].as_array().into_iter().flatten();
+        let ipv4 = configs
+            .find(|config| !text(&config["Subnet"]).contains(':'))
+            .unwrap_or(&Value::Null);
+
+        let described = DockerNetwork {
+            driver: text(&network["Driver"]),
+            is_on_weave: allocators.contains(&&text(&network["IPAM"]["Driver"])),
+            is_internal: network["Internal"] == true,
+            subnet: text(&ipv4["Subnet"]).parse().ok(),
+            gateway: text(&ipv4["Gateway"]).parse().ok(),
+            has_automatic_subnet: is_automatic(ipv4, &info),
+            project: text(
+                network["Labels"]
+                    .get(OWNER_LABEL)
+                    .unwrap_or(&network["Labels"][PROJECT_LABEL]),
+            ),
+            settings: text(&network["Labels"][SETTINGS_LABEL]),
+            has_containers: used.contains(&name),
+        };
+        networks.insert(name, described);
+    }
+
+    Ok(networks)
+}
+
+/// Creates a network from the body of a request to `/networks/create`.
+pub(crate) async fn create_network(request: &Value) -> Outcome {
+    let created = weave_docker::post_to_default_host("/networks/create", request).await;
+
+    created.map_err(|error| failure!("Docker cannot create the network {}: {error}", request["Name"]))
+}
+
+pub(crate) async fn remove_network(name: &str) -> Outcome {
+    let path = format!("/networks/{}", percent_encode(name, b""));
+    let removed = weave_docker::delete_from_default_host(&path).await;
+
+    removed.map_err(|error| failure!("Docker cannot remove the network {name}: {error}"))
+}
+
+/// Returns the keys of the volumes that Compose has created for a project.
+pub(crate) async fn volumes(project: &str) -> Result<BTreeSet<String>, Failure> {
+    let listed: Value = get(&format!("/volumes?{}", filter(project))).await?;
+    let volumes = listed["Volumes"].as_array().into_iter().flatten();
+
+    Ok(volumes
+        .map(|volume| text(&volume["Labels"]["com.docker.compose.volume"]))
+        .collect())
+}
+
+/// Returns the services of a project that have containers on this host. Those of `docker compose run` don't count.
+pub(crate) async fn services_with_containers(project: &str) -> Result<BTreeSet<String>, Failure> {
+    let listed: Vec<Value> = get(&format!("/containers/json?all=true&{}", filter(project))).await?;
+
+    // A container from an image that Compose has built has the label of the project, but not this one.
+    Ok(listed
+        .iter()
+        .filter(|container| container["Labels"][ONE_OFF_LABEL] == "False")
+        .map(|container| text(&container["Labels"][SERVICE_LABEL]))
+        .collect())
+}
+
+/// Returns the paths at which an image declares volumes; none if this host lacks the image.
+pub(crate) async fn declared_volumes(image: &str) -> BTreeSet<String> {
+    let path = format!("/images/{}/json", percent_encode(image, b"-._/:@"));
+    let described: Value = get(&path).await.unwrap_or_default();
+    let volumes = described["Config"]["Volumes"].as_object().into_iter().flatten();
+
+    volumes.map(|(path, _)| path.clone()).collect()
+}

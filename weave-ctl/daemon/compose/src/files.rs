@@ -1,0 +1,384 @@
+//! Finds the files of a project as Compose does, and makes Compose load this host's placement after them.
+//!
+//! Compose cannot be asked for the files, and the project must be read without the result of an earlier run.
+
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use tempfile::NamedTempFile;
+use weave_docker::placement::ROOT_EXPRESSION;
+use weave_types::paths::absolute;
+
+use crate::saved::HOST_FILE;
+use crate::{Failure, Outcome, Selection, cannot_change, checksum, dotenv, read_project_file, render};
+
+/// Names of the main file, in the order in which Compose prefers them.
+const MAIN: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+];
+/// Variable with the files of a project.
+pub(crate) const LIST: &str = "COMPOSE_FILE";
+/// Start of the first line of weave's override file. A checksum of the other lines follows, which shows whether the user has
+/// edited them.
+const MARKER: &str = "# Written by 'weave compose setup'. Checksum: ";
+
+impl Selection {
+    /// Returns a setting of Compose, from the environment or from the files with variables.
+    pub(crate) fn variable(&self, name: &str) -> Option<String> {
+        let mut files = self.env_files.clone();
+        if files.is_empty() {
+            files.push(self.env_file());
+        }
+        let in_file = |file: &PathBuf| dotenv::value(&read_project_file(file).ok()?, name);
+        let value = std::env::var(name)
+            .ok()
+            .or_else(|| files.iter().rev().find_map(in_file));
+        value.filter(|value| !value.is_empty())
+    }
+
+    /// Returns the directory in which the user runs Compose without options.
+    fn base(&self) -> PathBuf {
+        if let Some(directory) = &self.directory {
+            return directory.clone();
+        }
+        let has_list =
+            read_project_file(Path::new(".env")).is_ok_and(|text| dotenv::value(&text, LIST).is_some());
+        if has_list
+            || !self.files.is_empty()
+            || !self.env_files.is_empty()
+            || std::env::var_os(LIST).is_some()
+        {
+            return PathBuf::new();
+        }
+        let main = find_main(self).unwrap_or_default();
+        main.parent().map(Path::to_owned).unwrap_or_default()
+    }
+
+    /// Returns the directory that has the project's files, without symbolic links.
+    pub(crate) fn project_root(&self) -> Result<PathBuf, Failure> {
+        let base = self.base().join(".");
+
+        base.canonicalize()
+            .map_err(|error| failure!("Cannot open {}: {error}", base.display()))
+    }
+
+    /// Returns the file with variables that Compose reads last.
+    pub(crate) fn env_file(&self) -> PathBuf {
+        self.env_files
+            .last()
+            .cloned()
+            .unwrap_or_else(|| self.base().join(".env"))
+    }
+
+    /// Returns whether the user or the project has chosen [`Self::env_file`].
+    pub(crate) fn env_file_origin(&self) -> dotenv::Origin {
+        if self.env_files.is_empty() {
+            dotenv::Origin::Project
+        } else {
+            dotenv::Origin::User
+        }
+    }
+
+    fn separator(&self) -> String {
+        self.variable("COMPOSE_PATH_SEPARATOR")
+            .unwrap_or_else(|| ":".to_owned())
+    }
+
+    /// Returns the value of `COMPOSE_FILE` for these files.
+    pub(crate) fn join(&self, files: &[PathBuf]) -> String {
+        Vec::from_iter(files.iter().map(|file| file.display().to_string())).join(&self.separator())
+    }
+
+    /// Returns the files in `COMPOSE_FILE`.
+    fn in_variable(&self) -> Vec<PathBuf> {
+        let base = if std::env::var_os(LIST).is_some() {
+            PathBuf::new()
+        } else {
+            self.base()
+        };
+        let list = self.variable(LIST).unwrap_or_default();
+        list.split_terminator(&self.separator())
+            .map(|file| base.join(file))
+            .collect()
+    }
+
+    /// Returns the files that the user has named.
+    fn listed(&self) -> Vec<PathBuf> {
+        if !self.files.is_empty() {
+            return self.files.clone();
+        }
+        let mut files = self.in_variable();
+        // An earlier run has listed the user's override file, which is optional.
+        let is_override = |file: &Path| {
+            MAIN.iter()
+                .any(|main| file.ends_with(override_of(Path::new(main))))
+        };
+        files.retain(|file| !is_override(file) || !is_missing(file));
+        files
+    }
+}
+
+/// Compose files of a project.
+#[derive(Debug)]
+pub(crate) struct Files {
+    /// The user's files, the main one first.
+    pub sources: Vec<PathBuf>,
+    pub loading: Loading,
+}
+
+/// Way in which Compose gets to this host's placement.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Loading {
+    /// Through weave's override file, which Compose finds by its name. It is missing, or unchanged since an earlier run.
+    Override(PathBuf),
+    /// Through `COMPOSE_FILE` in a file with variables, because the user has an override file, or names the files.
+    EnvFile(EnvFileLine),
+    /// Compose would ignore such a line, so the user has to name the file.
+    ByUser,
+}
+
+/// weave's line in a file with variables.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct EnvFileLine {
+    path: PathBuf,
+    origin: dotenv::Origin,
+    /// The user's files in the format of `COMPOSE_FILE`, with a final separator.
+    sources: String,
+}
+
+impl Files {
+    pub fn find(selection: &Selection) -> Result<Self, Failure> {
+        let mut sources = selection.listed();
+        sources.retain(|file| !file.ends_with(HOST_FILE) && !is_generated(file));
+
+        if sources.iter().any(|file| file == Path::new("-")) {
+            bail!("The project cannot come from standard input. Name its file.");
+        }
+
+        let mut files = if sources.is_empty() {
+            Self::beside(find_main(selection)?)?
+        } else {
+            Self {
+                sources,
+                loading: Loading::ByUser,
+            }
+        };
+        files.check_unedited()?;
+
+        if files.loading == Loading::ByUser
+            && let Some(line) = files.env_file_line(selection)
+        {
+            files.loading = Loading::EnvFile(line);
+        }
+
+        Ok(files)
+    }
+
+    /// Compose loads one override file, which need not match the name of the main file.
+    fn beside(main: PathBuf) -> Result<Self, Failure> {
+        let (sources, loading) = match overrides_beside(&main).as_slice() {
+            [] => (vec![main.clone()], Loading::Override(override_of(&main))),
+            [file] if is_generated(file) => (vec![main], Loading::Override(file.clone())),
+            [file] => (vec![main, file.clone()], Loading::ByUser),
+            [first, second] if is_generated(first) => (vec![main, second.clone()], Loading::ByUser),
+            [first, second] if is_generated(second) => (vec![main, first.clone()], Loading::ByUser),
+            [first, second, ..] => bail!(
+                "Compose loads only one of {} and {}. Remove one, or name the files with -f.",
+                first.display(),
+                second.display()
+            ),
+        };
+
+        Ok(Self { sources, loading })
+    }
+
+    /// Refuses an override file of weave that the user has edited. It would bring this host's placement into the reading.
+    fn check_unedited(&self) -> Outcome {
+        for file in &self.sources {
+            if read_project_file(file).is_ok_and(|text| text.contains(MARKER)) {
+                bail!(
+                    "{} was edited after weave wrote it. Keep only your own settings in it, and repeat this command.",
+                    file.display()
+                );
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Returns whether Compose without `-f` means this project, or none.
+    pub fn is_default_project(&self, selection: &Selection) -> bool {
+        let Some(named) = selection.files.first() else {
+            return true;
+        };
+
+        let listed = selection.in_variable().into_iter().next();
+        match listed.or_else(|| find_main(selection).ok()) {
+            Some(main) => is_same(&main, named),
+            None => is_same(&named.with_file_name("."), &selection.base().join(".")),
+        }
+    }
+
+    /// Returns `None` if Compose would ignore the line, or it cannot spell the files.
+    fn env_file_line(&self, selection: &Selection) -> Option<EnvFileLine> {
+        if std::env::var_os(LIST).is_some() || !self.is_default_project(selection) {
+            return None;
+        }
+
+        let root = selection.project_root().ok()?;
+        let relative: Option<Vec<PathBuf>> =
+            self.sources.iter().map(|file| relative_to(&root, file)).collect();
+        let sources = selection.join(&relative?) + &selection.separator();
+
+        (!sources.contains(['"', '$', '\\', '\n'])).then(|| EnvFileLine {
+            path: selection.env_file(),
+            origin: selection.env_file_origin(),
+            sources,
+        })
+    }
+
+    /// Fails if [`Self::refer_to_placement`] would refuse to write.
+    pub fn check_writable(&self) -> Outcome {
+        match &self.loading {
+            Loading::EnvFile(line) => {
+                dotenv::check_link(&line.path, line.origin).map_err(cannot_change(&line.path))
+            }
+            Loading::Override(_) | Loading::ByUser => Ok(()),
+        }
+    }
+
+    /// Makes Compose load this host's placement of a project. Returns the file that does so, whose text is the same on all hosts.
+    pub fn refer_to_placement(&self, project: &str) -> Result<Option<PathBuf>, Failure> {
+        match (&self.loading, self.sources.first()) {
+            (Loading::Override(path), Some(main)) => {
+                let body = render::override_file(&main.file_name().unwrap_or_default().to_string_lossy());
+                replace(path, &format!("{MARKER}{}\n{body}", checksum(&body)))
+                    .map_err(cannot_change(path))?;
+
+                Ok(Some(path.clone()))
+            }
+            (Loading::EnvFile(line), _) => {
+                let list = format!("{}{ROOT_EXPRESSION}/{project}/{HOST_FILE}", line.sources);
+                dotenv::set_files(&line.path, line.origin, Some(&list)).map_err(cannot_change(&line.path))?;
+
+                Ok(Some(line.path.clone()))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Returns whether the source of a bind mount comes to each host with the project: a file, or the project's whole tree.
+    pub fn is_copied(&self, source: &Path) -> bool {
+        let directory = self
+            .sources
+            .first()
+            .and_then(|main| main.with_file_name(".").canonicalize().ok());
+        let has_project = directory
+            .zip(source.canonicalize().ok())
+            .is_some_and(|(own, tree)| own.starts_with(tree));
+
+        source.is_absolute() && (source.is_file() || has_project)
+    }
+
+    /// Returns the user's files and one more.
+    pub fn followed_by(&self, last: &Path) -> Vec<PathBuf> {
+        let mut all = self.sources.clone();
+        all.push(last.to_owned());
+        all
+    }
+}
+
+/// Returns the path of a file from `root`, which has no symbolic links; an absolute one if the file is elsewhere.
+pub(crate) fn relative_to(root: &Path, file: &Path) -> Option<PathBuf> {
+    let directory = file.with_file_name(".").canonicalize().ok()?;
+
+    Some(
+        directory
+            .strip_prefix(root)
+            .unwrap_or(&directory)
+            .join(file.file_name()?),
+    )
+}
+
+/// Replaces a file. A link under its name is not followed.
+fn replace(path: &Path, text: &str) -> std::io::Result<()> {
+    if read_project_file(path).is_ok_and(|old| old == text) {
+        return Ok(());
+    }
+
+    let mut file = NamedTempFile::new_in(absolute(path).with_file_name("."))?;
+    file.write_all(text.as_bytes())?;
+    file.as_file()
+        .set_permissions(fs::Permissions::from_mode(0o644))?;
+
+    file.persist(path).map(drop).map_err(|failed| failed.error)
+}
+
+/// Returns weave's override files beside the first of these Compose files.
+pub(crate) fn generated_overrides(sources: &[PathBuf]) -> Vec<PathBuf> {
+    let overrides = sources.iter().take(1).flat_map(|main| overrides_beside(main));
+
+    overrides.filter(|file| is_generated(file)).collect()
+}
+
+/// Searches the project's directory, and those above it.
+fn find_main(selection: &Selection) -> Result<PathBuf, Failure> {
+    let current = std::env::current_dir().map_err(Failure::error)?;
+    let start = current.join(selection.directory.clone().unwrap_or_default());
+    let start = start
+        .canonicalize()
+        .map_err(|error| failure!("Cannot open {}: {error}", start.display()))?;
+    let mut candidates = start
+        .ancestors()
+        .flat_map(|directory| MAIN.map(|name| directory.join(name)));
+    let Some(main) = candidates.find(|file| file.exists()) else {
+        bail!(
+            "There is no Compose file in {}. Change to the project's directory, or use -f.",
+            start.display()
+        );
+    };
+    Ok(main.strip_prefix(&current).unwrap_or(&main).to_owned())
+}
+
+/// Returns the existing files that Compose takes for overrides of a main file.
+fn overrides_beside(main: &Path) -> Vec<PathBuf> {
+    let all = MAIN.map(|name| override_of(&main.with_file_name(name)));
+    all.into_iter().filter(|file| !is_missing(file)).collect()
+}
+
+fn is_same(a: &Path, b: &Path) -> bool {
+    a.canonicalize()
+        .is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
+}
+
+fn override_of(main: &Path) -> PathBuf {
+    main.with_extension(format!(
+        "override.{}",
+        main.extension().unwrap_or_default().display()
+    ))
+}
+
+/// A dangling link is a file of the user, too.
+fn is_missing(file: &Path) -> bool {
+    file.symlink_metadata().is_err()
+}
+
+/// Returns whether a file is weave's override file, as an earlier run has written it.
+pub(crate) fn is_generated(file: &Path) -> bool {
+    let is_named_so = MAIN
+        .iter()
+        .any(|main| file.ends_with(override_of(Path::new(main))));
+    if !is_named_so {
+        return false;
+    }
+
+    let text = read_project_file(file).unwrap_or_default();
+    let parts = text.strip_prefix(MARKER).and_then(|rest| rest.split_once('\n'));
+
+    parts.is_some_and(|(sum, body)| sum == checksum(body))
+}

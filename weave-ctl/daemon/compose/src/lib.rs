@@ -1,0 +1,72 @@
+//! Runs a Compose project on several hosts (docs/reference/compose.md).
+//!
+//! [`setup`] prepares one host. It creates the project's networks as named networks, and writes a Compose file that keeps the
+//! services of other hosts from starting. That file lives outside the project. The project only gets a reference to it, which is
+//! the same on all hosts, so the directory can be copied and committed.
+#![forbid(unsafe_code)]
+
+#[macro_use]
+extern crate weave_client;
+
+mod dotenv;
+mod engine;
+mod files;
+mod host_map;
+mod networks;
+mod placement;
+mod program;
+mod project;
+mod render;
+mod saved;
+mod setup;
+mod sharing;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use sha2::{Digest as _, Sha256};
+use weave_client::{Env, Failure, Outcome};
+
+pub use self::placement::Choice;
+pub use self::project::Services;
+pub use self::setup::{Setup, SetupRequest, setup, undo};
+
+/// Time limit for each question to the daemon, to Docker and to Compose.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Size of the largest file that is read from a project, in bytes.
+const MAX_FILE_SIZE: u64 = 16 << 20;
+
+/// Options of Compose that select a project.
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    /// Values of `--file`.
+    pub files: Vec<PathBuf>,
+    /// Value of `--project-name`.
+    pub name: Option<String>,
+    /// Value of `--project-directory`.
+    pub directory: Option<PathBuf>,
+    /// Values of `--env-file`.
+    pub env_files: Vec<PathBuf>,
+}
+
+/// Returns a short hash, by which a later run notices a change.
+fn checksum(text: &str) -> String {
+    data_encoding::HEXLOWER.encode(&Sha256::digest(text.as_bytes())[..8])
+}
+
+/// Reads a text file that came with a project. Its author may have made it a link to a device or a pipe.
+fn read_project_file(path: &Path) -> io::Result<String> {
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_file() || metadata.len() > MAX_FILE_SIZE {
+        return Err(io::Error::other("it is not a regular file of at most 16 MiB"));
+    }
+
+    fs::read_to_string(path)
+}
+
+fn cannot_change(path: &Path) -> impl Fn(io::Error) -> Failure {
+    move |error| failure!("Cannot change {}: {error}", path.display())
+}

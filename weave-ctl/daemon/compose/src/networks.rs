@@ -1,0 +1,442 @@
+//! Decides what happens to each network of a project. No I/O.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use serde_json::{Map, Value, json};
+use weave_api_types::v1::networks::{CreateNetwork, CreatedNetwork};
+use weave_docker::plugin::network::named::bridge_options;
+use weave_docker::plugin::options::{MTU, STATIC_ADDRESSES, TRUSTED_INTERFACES};
+use weave_types::address::Cidr;
+use weave_types::network::{self, NetworkName};
+
+use crate::project::{Network, Project, Services, join, quoted};
+use crate::{Failure, Outcome, checksum};
+
+/// Docker's driver for the networks on weave.
+const BRIDGE: &str = "bridge";
+/// Label of the networks that weave has created for a project, with a checksum of the project's settings for them.
+pub(crate) const SETTINGS_LABEL: &str = "works.weave.compose-settings";
+/// Label of the same networks, with the project's name. Compose's own label for that would make `down` remove them.
+pub(crate) const OWNER_LABEL: &str = "works.weave.compose-project";
+/// Label by which Compose recognises a project's network, with its key in the file.
+const KEY_LABEL: &str = "com.docker.compose.network";
+/// Network and IPAM drivers that a bridge with weave's IPAM driver takes the place of.
+const REPLACED_DRIVERS: [&str; 6] = ["", "default", BRIDGE, "overlay", "weave", "weavemesh"];
+/// Beginning of the names of the bridge's options for the two address families.
+const GATEWAY_MODE: &str = "com.docker.network.bridge.gateway_mode_";
+
+/// What the plan depends on, besides the project.
+#[derive(Debug)]
+pub(crate) struct Host {
+    /// Name of weave's IPAM driver for bridges.
+    pub driver: String,
+    /// Names and subnets of the cluster's networks, including the default network.
+    pub subnets: Vec<(String, Cidr)>,
+    /// Empty table, which tells the subnets that a network can have.
+    pub space: network::Networks,
+    /// The engine's networks, by name.
+    pub docker_networks: BTreeMap<String, DockerNetwork>,
+}
+
+/// Network that the engine has.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DockerNetwork {
+    pub driver: String,
+    /// Whether one of weave's IPAM drivers allocates its addresses.
+    pub is_on_weave: bool,
+    pub is_internal: bool,
+    /// First IPv4 subnet.
+    pub subnet: Option<Cidr>,
+    pub gateway: Option<Ipv4Addr>,
+    /// Whether Docker has chosen the subnet, which then differs from host to host.
+    pub has_automatic_subnet: bool,
+    /// Project for which it was created; empty if there is none.
+    pub project: String,
+    /// Value of [`SETTINGS_LABEL`]; empty if there is none.
+    pub settings: String,
+    /// Whether any container refers to it, running or not.
+    pub has_containers: bool,
+}
+
+/// Network of the project that moves to weave.
+#[derive(Debug)]
+pub(crate) struct PlannedNetwork {
+    /// Key in the Compose file.
+    pub key: String,
+    /// Name in Docker.
+    pub name: String,
+    /// Request for the network in the cluster.
+    pub request: CreateNetwork,
+    /// Whether a service of this host is on the network. Otherwise it isn't created here.
+    pub is_used: bool,
+    /// The user's definition, without IPv6 subnets, and with the driver options that follow from the project.
+    definition: Network,
+}
+
+/// What happens to the networks of a project on this host.
+#[derive(Debug, Default)]
+pub(crate) struct NetworkPlan {
+    pub planned: Vec<PlannedNetwork>,
+    /// Names of the project's Docker networks that have to go, or to be created anew.
+    pub outdated: Vec<String>,
+    pub warnings: Vec<String>,
+    /// Commands that create external networks.
+    pub preparations: Vec<String>,
+}
+
+impl NetworkPlan {
+    /// Returns the networks that have a service of this host.
+    pub fn used(&self) -> impl Iterator<Item = &PlannedNetwork> {
+        self.planned.iter().filter(|network| network.is_used)
+    }
+
+    /// Plans all networks, or fails with a reason for each that cannot be on weave and has a service that runs `here`.
+    pub fn new(project: &Project, here: &Services, host: &Host) -> Result<Self, Failure> {
+        let mut plan = Self::default();
+        let mut refusals = Vec::new();
+
+        for (key, network) in &project.networks {
+            let mut services = here.iter().filter_map(|name| project.services.get(name));
+            let is_used = services.any(|service| service.networks.contains_key(key));
+
+            let mut drivers = [network.driver.as_str(), network.ipam.driver.as_str()].into_iter();
+            let foreign = drivers.find(|driver| *driver != host.driver && !REPLACED_DRIVERS.contains(driver));
+
+            if network.external {
+                if is_used {
+                    let has_static_addresses = !project.static_addresses(key).is_empty();
+                    plan.add_external(&network.name, has_static_addresses, host);
+                }
+            } else if let Some(driver) = foreign {
+                plan.leave(key, driver);
+            } else if let Err(reason) = plan.add(project, key, is_used, host) {
+                let text = format!("The network {} cannot be on weave: {}", quoted(key), reason.text);
+
+                if is_used {
+                    refusals.push(text);
+                } else {
+                    plan.warnings
+                        .push(format!("{text} No service uses it on this host."));
+                }
+            }
+        }
+
+        if !refusals.is_empty() {
+            bail!("{}", refusals.join("\n"));
+        }
+
+        plan.add_unused(project, host);
+        Ok(plan)
+    }
+
+    /// Marks the networks that an earlier run has created, and that nothing needs any more.
+    fn add_unused(&mut self, project: &Project, host: &Host) {
+        for (name, existing) in &host.docker_networks {
+            let is_ours = existing.project == project.name && !existing.settings.is_empty();
+            let is_needed = self
+                .planned
+                .iter()
+                .any(|planned| planned.is_used && planned.name == *name)
+                || project
+                    .networks
+                    .values()
+                    .any(|network| network.external && network.name == *name);
+
+            // Another project may use a network that has a name of its own.
+            let is_private = name.starts_with(&format!("{}_", project.name));
+
+            if is_ours && is_private && !is_needed && !existing.has_containers {
+                self.outdated.push(name.clone());
+            }
+        }
+    }
+
+    fn leave(&mut self, name: &str, driver: &str) {
+        self.warnings.push(format!(
+            "The network {} keeps its driver {}, so weave does not connect it across hosts.",
+            quoted(name),
+            quoted(driver)
+        ));
+    }
+
+    fn add_external(&mut self, name: &str, has_static_addresses: bool, host: &Host) {
+        let existing = host.docker_networks.get(name);
+
+        match existing {
+            _ if name == network::DEFAULT => return,
+            Some(existing) if existing.is_on_weave => return,
+            Some(existing) if existing.driver != BRIDGE || name == BRIDGE => {
+                return self.leave(name, &existing.driver);
+            }
+            _ => {}
+        }
+
+        if let Err(invalid) = name.parse::<NetworkName>() {
+            self.warnings.push(format!("{invalid}."));
+            return;
+        }
+
+        let mut command = format!("weave network create {name}");
+        if let Some(bridge) = existing {
+            self.warnings.push(format!(
+                "The external network {name} is a bridge, which ends at this host. To replace it, take down all projects \
+                 that use it, run 'docker network rm {name}', and create it as shown below."
+            ));
+            command += &bridge.options_for_replacement(has_static_addresses);
+        }
+
+        self.preparations.push(command);
+    }
+
+    fn add(&mut self, project: &Project, key: &str, is_used: bool, host: &Host) -> Outcome {
+        let Some(network) = project.networks.get(key) else {
+            return Ok(());
+        };
+
+        if network.name == network::DEFAULT {
+            bail!("its name is that of the default network. Add 'external: true', or choose another name.");
+        }
+        let name = network.name.parse::<NetworkName>().map_err(Failure::error)?;
+        check_options(network)?;
+
+        let mut definition = network.clone();
+        definition.ipam.config.retain(|entry| !is_ipv6(entry));
+        drop_isolated_mode(&mut definition);
+
+        let addresses = join(project.static_addresses(key), ",");
+        if !addresses.is_empty() {
+            definition
+                .driver_opts
+                .insert(STATIC_ADDRESSES.to_owned(), addresses);
+        }
+
+        if definition.ipam.config != network.ipam.config {
+            self.warnings.push(format!(
+                "The network {} loses its own IPv6 subnet, and any static addresses in it. Containers have IPv6 addresses \
+                 if weave has the option ipv6.",
+                quoted(key)
+            ));
+        }
+
+        let subnets = &definition.ipam.config;
+        let planned = PlannedNetwork {
+            key: key.to_owned(),
+            name: network.name.clone(),
+            request: CreateNetwork {
+                name,
+                subnet: check_subnets(&network.name, subnets, host)?,
+                internal: Some(network.internal),
+                gateway: subnets
+                    .first()
+                    .and_then(|entry| entry["gateway"].as_str()?.parse().ok()),
+            },
+            is_used,
+            definition,
+        };
+
+        if let Some(existing) = host.docker_networks.get(&planned.name).filter(|_| is_used)
+            && planned.replaces(existing, &project.name)?
+        {
+            self.outdated.push(planned.name.clone());
+        }
+
+        self.planned.push(planned);
+        Ok(())
+    }
+}
+
+impl DockerNetwork {
+    /// Returns the options of `weave network create` that keep what projects rely on, each after a space.
+    fn options_for_replacement(&self, has_static_addresses: bool) -> String {
+        let mut options = String::new();
+
+        if let Some(subnet) = self
+            .subnet
+            .filter(|_| has_static_addresses || !self.has_automatic_subnet)
+        {
+            options += &format!(" --subnet {subnet}");
+
+            let first = Ipv4Addr::from(subnet.host_range().start);
+            if let Some(gateway) = self.gateway.filter(|gateway| *gateway != first) {
+                options += &format!(" --gateway {gateway}");
+            }
+        }
+
+        if self.is_internal {
+            options += " --internal";
+        }
+
+        options
+    }
+}
+
+impl PlannedNetwork {
+    fn settings(&self) -> String {
+        checksum(&json!(self.definition).to_string())
+    }
+
+    /// Returns whether Docker's network with the same name has to be created anew. Fails if weave may not do that.
+    fn replaces(&self, existing: &DockerNetwork, project: &str) -> Result<bool, Failure> {
+        let is_own = existing.project == project;
+
+        // A network that the user or another project has created on weave is taken as it is.
+        if existing.is_on_weave && (!is_own || existing.settings == self.settings()) {
+            return Ok(false);
+        }
+
+        if !is_own {
+            bail!(
+                "Docker has a network {name} that ends at this host. Take down what uses it, and run 'docker network rm {name}'.",
+                name = self.name
+            );
+        }
+
+        if existing.has_containers {
+            bail!(
+                "it has to be created anew, and still has containers. Run 'docker compose -p {project} down', which keeps \
+                 named volumes, and repeat this command."
+            );
+        }
+
+        Ok(true)
+    }
+
+    /// Returns the request that creates the network in Docker, with what the cluster has answered.
+    ///
+    /// It has Compose's label with the key, but none with the hash of a definition. Compose then uses the network as it is, even if
+    /// it reads only the user's files.
+    pub fn docker_request(&self, project: &Project, created: &CreatedNetwork, host: &Host) -> Value {
+        let given = self.definition.ipam.config.first().unwrap_or(&Value::Null);
+        let mut subnets = vec![json!({
+            "Subnet": created.network.subnet,
+            "Gateway": created.network.gateway,
+            "IPRange": given["ip_range"],
+            "AuxiliaryAddresses": given["aux_addresses"],
+        })];
+
+        // With IPv6, Docker passes a published port's IPv6 clients to the container's IPv6 address, where it may not listen.
+        let ipv6 = created
+            .ipv6_subnet
+            .as_ref()
+            .filter(|_| self.definition.enable_ipv6);
+        subnets.extend(ipv6.map(|subnet| json!({"Subnet": subnet})));
+
+        let mut labels = self.definition.labels.clone();
+        labels.insert(OWNER_LABEL.to_owned(), project.name.clone());
+        labels.insert(KEY_LABEL.to_owned(), self.key.clone());
+        labels.insert(SETTINGS_LABEL.to_owned(), self.settings());
+
+        json!({
+            "Name": self.name,
+            "CheckDuplicate": true,
+            "Driver": BRIDGE,
+            "Internal": self.definition.internal,
+            "EnableIPv6": ipv6.is_some(),
+            "IPAM": {"Driver": host.driver, "Config": subnets},
+            "Options": self.driver_options(created),
+            "Labels": labels,
+        })
+    }
+
+    /// Returns the user's driver options together with weave's. The user may lower the MTU, and trust further interfaces.
+    fn driver_options(&self, created: &CreatedNetwork) -> Map<String, Value> {
+        let given = &self.definition.driver_opts;
+
+        let mut options: Map<String, Value> = given
+            .iter()
+            .map(|(name, value)| (name.clone(), json!(value)))
+            .collect();
+        options.extend(bridge_options(created));
+
+        if let Some(mtu) = given.get(MTU)
+            && mtu.parse().is_ok_and(|mtu: u32| (1..created.mtu).contains(&mtu))
+        {
+            options.insert(MTU.to_owned(), json!(mtu));
+        }
+
+        if let Some(others) = given.get(TRUSTED_INTERFACES) {
+            let all = format!("{others}:{}", created.weave_bridge);
+            options.insert(TRUSTED_INTERFACES.to_owned(), all.into());
+        }
+
+        options
+    }
+
+    /// Returns a warning if the cluster's network lacks something that the project asks for.
+    pub fn warning_about(&self, created: &CreatedNetwork) -> Option<String> {
+        (self.definition.enable_ipv6 && created.ipv6_subnet.is_none()).then(|| {
+            format!(
+                "The network {} has no IPv6 on weave. That needs weave's option ipv6, and a subnet in its pool.",
+                quoted(&self.key)
+            )
+        })
+    }
+}
+
+/// Refuses the settings that a network on weave can't have.
+fn check_options(network: &Network) -> Outcome {
+    let option = |name: &str| {
+        let value = network
+            .driver_opts
+            .get(&format!("com.docker.network.bridge.{name}"))?;
+        weave_types::boolean(value)
+    };
+
+    if network.enable_ipv4 == Some(false) {
+        bail!("every network of weave has IPv4. Remove enable_ipv4.");
+    }
+    if option("inhibit_ipv4") == Some(true) {
+        bail!("weave needs the gateway's address on Docker's bridge. Remove the option inhibit_ipv4.");
+    }
+    if option("enable_icc") == Some(false) {
+        bail!(
+            "weave does not enforce its option com.docker.network.bridge.enable_icc. Replace that with a network policy \
+             (docs/reference/policy.md)."
+        );
+    }
+
+    Ok(())
+}
+
+/// Replaces the gateway mode `isolated`. That mode leaves the bridge of an internal network without the address by which weave
+/// finds it, and weave keeps the containers of such a network from their host anyway.
+fn drop_isolated_mode(network: &mut Network) {
+    for (name, value) in &mut network.driver_opts {
+        if network.internal && name.starts_with(GATEWAY_MODE) && value == "isolated" {
+            "nat".clone_into(value);
+        }
+    }
+}
+
+/// Returns whether an entry of `ipam.config` has an IPv6 subnet.
+fn is_ipv6(entry: &Value) -> bool {
+    entry["subnet"]
+        .as_str()
+        .is_some_and(|subnet| subnet.contains(':'))
+}
+
+/// Checks the IPv4 entries of `ipam.config`, so that a conflict shows before any network is created. Returns their subnet.
+fn check_subnets(name: &str, entries: &[Value], host: &Host) -> Result<Option<Cidr>, Failure> {
+    let mut subnets = entries
+        .iter()
+        .filter_map(|entry| entry["subnet"].as_str()?.parse::<Cidr>().ok());
+    let Some(subnet) = subnets.next().map(Cidr::network) else {
+        return Ok(None);
+    };
+    if subnets.next().is_some() {
+        bail!("it has several IPv4 subnets. Keep one.");
+    }
+    let mut others = host.subnets.iter().filter(|(other, _)| other != name);
+    if let Some((other, taken)) = others.find(|(_, taken)| taken.range().overlaps(subnet.range())) {
+        bail!(
+            "its subnet {subnet} overlaps {taken} of the network {other}. Choose another subnet, or remove it."
+        );
+    }
+    if !host.space.admits(subnet) {
+        bail!(
+            "its subnet {subnet} is reserved, or needs host keys (docs/reference/networks.md). Choose another subnet, or remove it."
+        );
+    }
+    Ok(Some(subnet))
+}

@@ -1,0 +1,274 @@
+//! Decides which services of a project may run on this host. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::host_map::HostMap;
+use crate::project::{Project, Services, join, quoted};
+use crate::sharing::{self, Tie};
+use crate::{Failure, Outcome};
+
+/// Services that the user wants on this host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Choice {
+    /// All, also those that run on other hosts.
+    All,
+    /// These, which may be none.
+    Only(Services),
+}
+
+impl Choice {
+    /// Leaves out the services that a project no longer has.
+    pub(crate) fn within(self, project: &Project) -> Self {
+        match self {
+            Self::All => Self::All,
+            Self::Only(names) => Self::Only(&names & &project.service_names()),
+        }
+    }
+}
+
+/// Hosts on which the services of a project run at present.
+#[derive(Debug, Default)]
+pub(crate) struct Running {
+    pub here: Services,
+    /// Other hosts, by service.
+    pub elsewhere: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// Where the services of a project are, and have been.
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    pub running: Running,
+    /// Services that the previous setup has placed on this host.
+    pub placed_here: Services,
+    /// Services that an earlier setup has seen on other hosts.
+    pub placed_elsewhere: Services,
+    /// Services that `x-weave.hosts` lists for other hosts.
+    pub listed_elsewhere: Services,
+    /// Services with containers or volumes on this host from before the first setup.
+    pub traces_here: Services,
+    /// All services at the previous setup; `None` if this is the first.
+    pub known: Option<Services>,
+}
+
+impl History {
+    /// Returns the services that run, have run or are to run on another host.
+    pub fn elsewhere(&self) -> Services {
+        let running = self.running.elsewhere.keys();
+
+        running
+            .chain(&self.placed_elsewhere)
+            .chain(&self.listed_elsewhere)
+            .cloned()
+            .collect()
+    }
+}
+
+/// Services of a project, divided into this host's and the others.
+#[derive(Debug)]
+pub(crate) struct Placement {
+    /// Services that are meant to run on this host.
+    pub here: Services,
+    /// Services that must not start on this host.
+    pub excluded: Services,
+    /// Services that must share a host.
+    pub groups: Vec<Services>,
+    pub warnings: Vec<String>,
+    is_chosen: bool,
+    /// Services that `up` starts without a further profile, on one host or another.
+    active: Services,
+    /// Services that keep data on their host.
+    pub stateful: Services,
+    ties: Vec<Tie>,
+}
+
+impl Placement {
+    /// Applies a choice. `profiles` is the value of `COMPOSE_PROFILES`; for `is_copied`, see [`sharing::ties`].
+    pub fn new(
+        project: &Project,
+        choice: Option<&Choice>,
+        profiles: &str,
+        is_copied: impl Fn(&Path) -> bool,
+    ) -> Result<Self, Failure> {
+        let all = project.service_names();
+        let mut active = Services::new();
+        let mut stateful = Services::new();
+        for (name, service) in &project.services {
+            let is_on = |profile: &str| profile == "*" || service.profiles.contains(profile.trim());
+            if service.replicas() > 0 && (service.profiles.is_empty() || profiles.split(',').any(is_on)) {
+                active.insert(name.clone());
+            }
+            let mut mounts = project.local_mounts(service).into_iter();
+            if mounts.any(|(source, mount)| mount.is_writable() && !is_copied(Path::new(source))) {
+                stateful.insert(name.clone());
+            }
+        }
+        let (here, excluded) = match choice {
+            Some(Choice::Only(names)) => (names.clone(), &all - names),
+            Some(Choice::All) | None => (active.clone(), Services::new()),
+        };
+        if let Some(unknown) = here.difference(&all).next() {
+            bail!(
+                "The project has no service {}. Its services are: {}",
+                quoted(unknown),
+                join(&all, " ")
+            );
+        }
+        active.extend(here.clone());
+        let ties = sharing::ties(project, &active, is_copied);
+        Ok(Self {
+            stateful,
+            here,
+            excluded,
+            groups: sharing::groups(&ties),
+            warnings: sharing::warnings(project, &active),
+            is_chosen: choice.is_some(),
+            active,
+            ties,
+        })
+    }
+
+    /// Refuses a map that names an unknown service, or leaves one without a host.
+    pub fn check_host_map(&self, project: &Project, host_map: &HostMap) -> Outcome {
+        let all = project.service_names();
+        let listed = host_map.services(|_| true);
+
+        if let Some(unknown) = listed.difference(&all).next() {
+            bail!(
+                "x-weave.hosts names {}, which is no service of the project. Its services are: {}",
+                quoted(unknown),
+                join(&all, " ")
+            );
+        }
+
+        let unplaced = &self.active - &listed;
+        if !unplaced.is_empty() {
+            bail!(
+                "No host would run {}. Add each to a line of x-weave.hosts, or give it a profile.",
+                join(&unplaced, ", ")
+            );
+        }
+
+        Ok(())
+    }
+
+    /// Warns of the services that are new, or leave this host, and that run on no other.
+    pub fn warn_of_unplaced(&mut self, history: &History) {
+        let Some(known) = &history.known else {
+            return;
+        };
+
+        for name in self.active.difference(&self.here) {
+            let has_changed = !known.contains(name) || history.placed_here.contains(name);
+
+            if has_changed && !history.running.elsewhere.contains_key(name) {
+                self.warnings.push(format!(
+                    "{name} runs on no other host, and won't run on this one. Name it in 'weave compose setup' on its host."
+                ));
+            }
+        }
+    }
+
+    /// Refuses a choice that separates tied services. `command` is the user's, without the services; `None` if `x-weave.hosts`
+    /// has made the choice.
+    pub fn check_ties(&self, command: Option<&String>) -> Outcome {
+        let Some(tie) = self
+            .ties
+            .iter()
+            .find(|tie| tie.touches(&self.here) && tie.touches(&self.excluded))
+        else {
+            return Ok(());
+        };
+
+        let mut text = format!(
+            "{} cannot run on different hosts, because they share {}. ",
+            tie.services.join(" and "),
+            tie.shared
+        );
+        text += &match command {
+            Some(command) => format!(
+                "To keep together what belongs together, run:\n  {command} {}",
+                join(&self.with_groups(&self.here), " ")
+            ),
+            None => "List them on the same lines of x-weave.hosts.".to_owned(),
+        };
+
+        if tie.is_volume {
+            text += "\nIf the volume is shared storage, or each host can have its own copy, give them the label weave.volumes=ignore.";
+        }
+
+        bail!("{text}");
+    }
+
+    /// Refuses to part a service from its data, or to give it a second set, unless it is among the `accepted` ones.
+    pub fn check_volumes(&self, history: &History, accepted: &Services, command: &str) -> Outcome {
+        let guarded = &self.stateful - accepted;
+        let settled = &history.placed_here | &history.running.here;
+
+        let arriving = &(&(&guarded & &self.here) - &settled) & &history.elsewhere();
+        let leaving = &(&guarded & &self.excluded) & &(&history.placed_here | &history.traces_here);
+
+        if !self.is_chosen && !arriving.is_empty() {
+            return Err(self.ask_for_choice(&arriving, &history.running, command));
+        }
+
+        let mut problems = Vec::new();
+        if !arriving.is_empty() {
+            problems.push(format!(
+                "{} would get other data here than on another host",
+                join(&arriving, ", ")
+            ));
+        }
+        if !leaving.is_empty() {
+            problems.push(format!(
+                "{} would leave data behind on this host",
+                join(&leaving, ", ")
+            ));
+        }
+        if problems.is_empty() {
+            return Ok(());
+        }
+
+        bail!(
+            "Volumes don't follow their services: {}.\nTo move a service, stop it and copy its data first. Then, or if it needs \
+             none, repeat this command with:\n  --new-volumes {}\nA directory that a service only reads can be mounted with ':ro' instead.",
+            problems.join(", and "),
+            join(&(&arriving | &leaving), ",")
+        );
+    }
+
+    /// Returns the error for a user who has never chosen services, although those in `doubled` have volumes on other hosts.
+    fn ask_for_choice(&self, doubled: &Services, running: &Running, command: &str) -> Failure {
+        let mut places = Vec::new();
+        for name in doubled {
+            places.push(match running.elsewhere.get(name) {
+                Some(hosts) => format!("{name} (on {})", join(hosts, ", ")),
+                None => name.clone(),
+            });
+        }
+
+        let remote = running.elsewhere.keys();
+        let taken = remote.filter(|name| self.stateful.contains(*name) || !running.here.contains(*name));
+        let rest = &self.here - &self.with_groups(&taken.chain(doubled).cloned().collect());
+        let meant = if rest.is_empty() {
+            "--none".to_owned()
+        } else {
+            join(&rest, " ")
+        };
+
+        failure!(
+            "These services have volumes, and already run on other hosts: {}.\nCompose would start them here too, with other \
+             data. Name the services that run on this host:\n  {command} {meant}",
+            places.join(", ")
+        )
+    }
+
+    /// Returns these services, and all that must share a host with them.
+    fn with_groups(&self, names: &Services) -> Services {
+        let touched = self.groups.iter().filter(|group| !group.is_disjoint(names));
+        touched.flatten().chain(names).cloned().collect()
+    }
+}

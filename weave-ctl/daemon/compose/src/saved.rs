@@ -1,0 +1,126 @@
+//! What a host remembers about a project, in a directory outside the project (see [`weave_docker::placement`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+
+use nix::unistd::Group;
+use serde::{Deserialize, Serialize};
+use weave_docker::placement::{self, SavedPlacement};
+use weave_types::file::{read_json, replace_durably};
+
+use crate::placement::Choice;
+use crate::project::{Services, quoted};
+use crate::{Failure, Outcome, cannot_change};
+
+/// Name of this host's Compose file for a project. On a host that lacks it, the name is all that Compose's error tells the user.
+pub(crate) const HOST_FILE: &str = "written-by-weave-compose-setup.yaml";
+/// Name of a Compose file without content; [`crate::render::override_file`] explains it. Compose misses this one first.
+pub(crate) const EMPTY_FILE: &str = "written-by-weave-compose-setup.empty.yaml";
+/// Members of Docker's group may manage all projects, as they may with Compose alone.
+const GROUP: &str = "docker";
+const DIRECTORY_MODE: u32 = 0o2775;
+const FILE_MODE: u32 = 0o664;
+
+/// Result of the latest `setup` of a project on this host.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SavedProject {
+    /// The part that the daemon reads.
+    #[serde(flatten)]
+    pub placement: SavedPlacement,
+    pub choice: Option<Choice>,
+    /// This host's line in `x-weave.hosts`.
+    pub host: Option<String>,
+    /// Services that run on this host.
+    pub here: Services,
+    /// Other services that are known to have been on another host.
+    pub elsewhere: Services,
+    /// All services that the project had.
+    pub services: Services,
+    /// Names of the networks that this host has created for the project.
+    pub networks: BTreeSet<String>,
+}
+
+impl SavedProject {
+    pub fn read(project: &str) -> Option<Self> {
+        read_json(&placement::directory_of(project)?.join(placement::FILE_NAME))
+    }
+
+    /// Returns the projects that were set up in a directory, by their names.
+    pub fn all_in(directory: &Path) -> BTreeMap<String, Self> {
+        let mut all = BTreeMap::new();
+
+        for entry in fs::read_dir(placement::root()).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+
+            if let Some(saved) = Self::read(&name).filter(|saved| saved.placement.directory == directory) {
+                all.insert(name, saved);
+            }
+        }
+
+        all
+    }
+
+    /// Saves the project together with the text of its [`HOST_FILE`].
+    pub fn write(&self, project: &str, host_file: &str) -> Outcome {
+        let directory = create_directory(project)?;
+        let record = serde_json::to_string(self).map_err(Failure::error)?;
+
+        write_file(&directory.join(EMPTY_FILE), "services: {}\n")?;
+        write_file(&directory.join(placement::FILE_NAME), &record)?;
+        write_file(&directory.join(HOST_FILE), host_file)
+    }
+
+    pub fn remove(project: &str) -> Outcome {
+        let directory = directory_of(project)?;
+
+        fs::remove_dir_all(&directory).map_err(cannot_change(&directory))
+    }
+}
+
+fn write_file(path: &Path, text: &str) -> Outcome {
+    replace_durably(path, text.as_bytes(), FILE_MODE).map_err(cannot_change(path))
+}
+
+pub(crate) fn directory_of(project: &str) -> Result<PathBuf, Failure> {
+    placement::directory_of(project).ok_or_else(|| {
+        failure!(
+            "{} cannot be the name of a project. Choose one with -p.",
+            quoted(project)
+        )
+    })
+}
+
+/// Returns the directory for a project's records, which exists afterwards.
+pub(crate) fn create_directory(project: &str) -> Result<PathBuf, Failure> {
+    let directory = directory_of(project)?;
+    let root = placement::root();
+
+    let created = create_shared(&root).and_then(|()| create_shared(&directory));
+    created.map_err(|error| {
+        failure!(
+            "Cannot create {}: {error}. Join the group {GROUP}, and run this once as root:\n  install -d -m {DIRECTORY_MODE:o} -g {GROUP} {}",
+            directory.display(),
+            root.display()
+        )
+    })?;
+
+    Ok(directory)
+}
+
+fn create_shared(directory: &Path) -> io::Result<()> {
+    match fs::create_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
+        result => result?,
+    }
+
+    // Without that group, the directory stays with its creator's.
+    if let Ok(Some(group)) = Group::from_name(GROUP) {
+        let _ = chown(directory, None, Some(group.gid.as_raw()));
+    }
+
+    fs::set_permissions(directory, Permissions::from_mode(DIRECTORY_MODE))
+}

@@ -1,0 +1,561 @@
+//! `weave compose setup` and `undo`.
+//!
+//! An [`Inspection`] reads the project and the host, and makes all decisions. Only its last two methods change anything.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use tempfile::NamedTempFile;
+use weave_api_types::Report;
+use weave_api_types::network::NetworkState;
+use weave_api_types::v1::networks::ReleaseNetwork;
+use weave_docker::placement::SavedPlacement;
+use weave_types::hostname::strip_domain;
+use weave_types::network;
+
+use crate::files::{self, Files, Loading};
+use crate::host_map::HostMap;
+use crate::networks::{Host, NetworkPlan, PlannedNetwork};
+use crate::placement::{Choice, History, Placement, Running};
+use crate::program::Compose;
+use crate::project::{Project, Services, quoted};
+use crate::saved::{self, HOST_FILE, SavedProject};
+use crate::{Env, Failure, Outcome, Selection, TIMEOUT, cannot_change, dotenv, engine, render};
+
+/// What the user asks of [`setup`].
+#[derive(Clone, Debug, Default)]
+pub struct SetupRequest {
+    /// Services from the command line. Without any, `x-weave.hosts` decides, or else the previous choice.
+    pub choice: Option<Choice>,
+    /// This host's line in `x-weave.hosts`, if its name doesn't tell.
+    pub host: Option<String>,
+    /// Services that may move or get a replica, although their volumes don't follow.
+    pub new_volumes: Services,
+}
+
+/// Result of [`setup`].
+#[derive(Debug, Default)]
+pub struct Setup {
+    /// File of the project that makes Compose load this host's placement; `None` if the user has to name that.
+    pub file: Option<PathBuf>,
+    /// Whether `file` is a file with variables, which Compose reads only in the project's directory.
+    pub is_env_file: bool,
+    /// Names of the project's networks on weave.
+    pub networks: Vec<String>,
+    /// Services that run on this host.
+    pub here: Services,
+    /// Services that are kept off this host.
+    pub excluded: Services,
+    /// Services that must share a host.
+    pub groups: Vec<Services>,
+    /// What will not work as it does on one host.
+    pub warnings: Vec<String>,
+    /// Words that run Compose for this project.
+    pub compose: Vec<String>,
+    /// Commands that create the external networks.
+    pub preparations: Vec<String>,
+}
+
+/// Puts a project's networks on weave, and keeps the services of other hosts from starting on this one. Starts no container.
+///
+/// # Errors
+/// If weave, Docker or Compose does not answer, the services cannot be placed like this, a network cannot be on weave, or a
+/// file cannot be written.
+pub async fn setup(selection: &Selection, request: SetupRequest, env: &Env) -> Result<Setup, Failure> {
+    let inspection = Inspection::new(selection, request, env).await?;
+
+    inspection.remove_old_networks(env).await?;
+    inspection.apply(env).await
+}
+
+/// Project, with the decisions for this host.
+struct Inspection {
+    compose: Compose,
+    files: Files,
+    project: Project,
+    placement: Placement,
+    networks: NetworkPlan,
+    /// Record that replaces the host's earlier one.
+    record: SavedProject,
+    /// Networks that the earlier record lists.
+    previous_networks: BTreeSet<String>,
+    host: Host,
+}
+
+impl Inspection {
+    async fn new(selection: &Selection, request: SetupRequest, env: &Env) -> Result<Self, Failure> {
+        let compose = Compose::find(selection).await?;
+        let files = Files::find(selection)?;
+        let project = compose.read(&files.sources).await?;
+
+        let described = tokio::time::timeout(TIMEOUT, describe_host(env)).await;
+        let (report, host) =
+            described.map_err(|_| failure!("weave or Docker does not answer. Run 'weave doctor'."))??;
+
+        let previous = SavedProject::read(&project.name);
+        let host_map = HostMap::find(&files.sources)?;
+        let (line, choice) = choose(&request, host_map.as_ref(), previous.as_ref(), &project, &report)?;
+
+        let profiles = selection.variable("COMPOSE_PROFILES").unwrap_or_default();
+        let mut placement =
+            Placement::new(&project, choice.as_ref(), &profiles, |path| files.is_copied(path))?;
+
+        placement
+            .stateful
+            .extend(services_with_image_volumes(&project).await);
+
+        let mut history = read_history(previous.as_ref(), &project, &report).await?;
+        let command = setup_command(&compose, selection);
+
+        if let Some(host_map) = &host_map {
+            history.listed_elsewhere = host_map.services(|host| Some(host) != line.as_deref());
+            placement.check_host_map(&project, host_map)?;
+        } else {
+            placement.warn_of_unplaced(&history);
+        }
+
+        placement.check_ties(host_map.is_none().then_some(&command))?;
+        placement.check_volumes(&history, &request.new_volumes, &command)?;
+
+        let networks = NetworkPlan::new(&project, &placement.here, &host)?;
+        let directory = selection.project_root()?;
+        check_shared_env_file(&files, &project, &directory)?;
+
+        if let Some(previous) = &previous
+            && previous.placement.directory != directory
+        {
+            placement.warnings.push(format!(
+                "This replaces the placement of the project {} in {}. If that is another project, give one of them another name, and set up both again.",
+                project.name,
+                quoted(&previous.placement.directory.to_string_lossy())
+            ));
+        }
+
+        let record = SavedProject {
+            placement: SavedPlacement {
+                directory,
+                allowed: &project.service_names() - &placement.excluded,
+                names: project.dns_names(),
+            },
+            choice,
+            host: line,
+            here: placement.here.clone(),
+            elsewhere: &history.elsewhere() - &placement.here,
+            services: project.service_names(),
+            networks: networks.used().map(|network| network.name.clone()).collect(),
+        };
+
+        Ok(Self {
+            compose,
+            files,
+            project,
+            placement,
+            networks,
+            record,
+            previous_networks: previous.map(|saved| saved.networks).unwrap_or_default(),
+            host,
+        })
+    }
+
+    /// Returns the text of this host's Compose file.
+    fn host_file(&self) -> String {
+        render::host_file(&self.project, &self.placement.excluded, &self.networks.planned)
+    }
+
+    /// Removes the networks that the project no longer uses here, or that have other settings. None of them has containers.
+    async fn remove_old_networks(&self, env: &Env) -> Outcome {
+        for name in &self.networks.outdated {
+            engine::remove_network(name).await?;
+        }
+
+        let unused = self.previous_networks.difference(&self.record.networks);
+        for name in unused.chain(&self.networks.outdated) {
+            release_network(name, env).await?;
+        }
+
+        Ok(())
+    }
+
+    /// Creates the networks, and writes the files. [`Self::remove_old_networks`] must have run.
+    async fn apply(self, env: &Env) -> Result<Setup, Failure> {
+        let name = &self.project.name;
+        let host_file = saved::create_directory(name)?.join(HOST_FILE);
+        self.files.check_writable()?;
+
+        let mut warnings = [self.networks.warnings.as_slice(), &self.placement.warnings].concat();
+        for network in self.networks.used() {
+            warnings.extend(self.create_network(network, env).await?);
+        }
+
+        self.record.write(name, &self.host_file())?;
+        let file = self.files.refer_to_placement(name)?;
+
+        let mut compose = self.compose.words(&self.compose.selection.files);
+        let is_loaded = file.is_some() && self.compose.selection.files.is_empty();
+
+        if is_loaded {
+            self.verify(&[]).await?;
+        } else {
+            let all = self.files.followed_by(&host_file);
+            self.verify(&all).await?;
+
+            compose = self.compose.words(&all);
+            warnings.push(format!(
+                "With -f, or COMPOSE_FILE in the environment, Compose loads only the files that you name. Add {} to start \
+                 just this host's services.",
+                host_file.display()
+            ));
+        }
+
+        Ok(Setup {
+            file,
+            is_env_file: matches!(self.files.loading, Loading::EnvFile(_)),
+            networks: self
+                .networks
+                .planned
+                .iter()
+                .map(|network| network.name.clone())
+                .collect(),
+            here: self.placement.here,
+            excluded: self.placement.excluded,
+            groups: self.placement.groups,
+            warnings,
+            compose,
+            preparations: self.networks.preparations,
+        })
+    }
+
+    /// Finds or creates a network in the cluster, and then in Docker. Returns a warning if it lacks something.
+    async fn create_network(&self, planned: &PlannedNetwork, env: &Env) -> Result<Option<String>, Failure> {
+        let name = &planned.name;
+
+        let created = env.client().send(&planned.request).await?;
+        let existing = self
+            .host
+            .docker_networks
+            .get(name)
+            .filter(|_| !self.networks.outdated.contains(name));
+
+        let result = match (&created.network, existing) {
+            (network, _) if network.state != NetworkState::Active => Err(failure!(
+                "This host's network {name} is {}. 'weave doctor' says what to do.",
+                network.state
+            )),
+            (network, _) if network.gateway.is_none() => Err(failure!(
+                "The network {name} is in the style of Weave Net. Take the project down on all hosts, and repeat this command."
+            )),
+            (network, Some(existing)) if existing.subnet != network.subnet => Err(failure!(
+                "Docker's network {name} has another subnet than the cluster's. Run 'docker compose down' and \
+                 'docker network rm {name}', and repeat this command."
+            )),
+            (_, Some(_)) => Ok(()),
+            (_, None) => {
+                engine::create_network(&planned.docker_request(&self.project, &created, &self.host)).await
+            }
+        };
+
+        result.map(|()| planned.warning_about(&created))
+    }
+
+    /// Checks the project as Compose now reads it from these files, because its versions merge files differently.
+    async fn verify(&self, files: &[PathBuf]) -> Outcome {
+        let merged = self.compose.read_active(files).await?;
+
+        let mut excluded = self
+            .placement
+            .excluded
+            .iter()
+            .filter_map(|name| merged.services.get(name));
+        let mut networks = self
+            .networks
+            .planned
+            .iter()
+            .filter_map(|planned| merged.networks.get(&planned.key));
+
+        if excluded.any(|service| service.replicas() > 0) || networks.any(|network| !network.external) {
+            bail!(
+                "Compose ignores this host's placement, and would start all services. Upgrade it to 2.24.4 or later."
+            );
+        }
+
+        Ok(())
+    }
+}
+
+/// Lets the cluster's network end once nothing else uses it.
+async fn release_network(name: &str, env: &Env) -> Outcome {
+    let name = name.parse().map_err(Failure::error)?;
+    env.client().send(&ReleaseNetwork { name }).await?;
+
+    Ok(())
+}
+
+/// Returns this host's line in `x-weave.hosts`, and its services.
+fn choose(
+    request: &SetupRequest,
+    host_map: Option<&HostMap>,
+    previous: Option<&SavedProject>,
+    project: &Project,
+    report: &Report,
+) -> Result<(Option<String>, Option<Choice>), Failure> {
+    let Some(host_map) = host_map else {
+        if request.host.is_some() {
+            bail!("--host needs the key x-weave.hosts, which the project lacks.");
+        }
+
+        let remembered = previous
+            .and_then(|saved| saved.choice.clone())
+            .map(|choice| choice.within(project));
+        return Ok((None, request.choice.clone().or(remembered)));
+    };
+
+    if request.choice.is_some() {
+        bail!(
+            "The project's x-weave.hosts decides which services run here. Edit that, and run 'weave compose setup'."
+        );
+    }
+
+    let hostname = nix::unistd::gethostname().unwrap_or_default();
+    let hostname = hostname.to_string_lossy();
+    let remembered = previous.and_then(|saved| saved.host.as_deref());
+
+    let names: Vec<&str> = match &request.host {
+        Some(given) => vec![given],
+        None => remembered
+            .into_iter()
+            .chain([&*hostname, &report.router.nick_name])
+            .collect(),
+    };
+    let line = host_map.line_of(&names)?;
+
+    Ok((
+        Some(line.clone()),
+        Some(Choice::Only(host_map.services(|host| host == line))),
+    ))
+}
+
+/// Returns the user's command without the services, for advice.
+fn setup_command(compose: &Compose, selection: &Selection) -> String {
+    let mut words = vec!["weave compose setup".to_owned()];
+    words.extend(compose.options(&selection.files));
+
+    words.join(" ")
+}
+
+/// Refuses a second project name in a directory whose `.env` can refer to the placement of only one.
+fn check_shared_env_file(files: &Files, project: &Project, directory: &Path) -> Outcome {
+    let others = SavedProject::all_in(directory);
+
+    if let Loading::EnvFile(_) = files.loading
+        && let Some(other) = others.keys().find(|name| **name != project.name)
+    {
+        bail!(
+            "This directory is set up for the project {other}. To run {} beside it, use a copy of the directory. To replace \
+             it, run 'docker compose -p {other} down' and 'weave compose undo' first.",
+            project.name
+        );
+    }
+
+    Ok(())
+}
+
+/// Returns the services whose image gives them an anonymous volume, as far as this host has their images.
+async fn services_with_image_volumes(project: &Project) -> Services {
+    let mut found = Services::new();
+
+    for (name, service) in &project.services {
+        let mut declared = engine::declared_volumes(&service.image).await;
+        declared.retain(|path| service.volumes.iter().all(|mount| mount.target() != path));
+
+        if !declared.is_empty() && !service.ignores_volumes() {
+            found.insert(name.clone());
+        }
+    }
+
+    found
+}
+
+/// Finds out where the project's services are, and have been.
+async fn read_history(
+    previous: Option<&SavedProject>,
+    project: &Project,
+    report: &Report,
+) -> Result<History, Failure> {
+    let mut history = History {
+        running: running(report, project),
+        ..History::default()
+    };
+
+    if let Some(previous) = previous {
+        history.placed_here.clone_from(&previous.here);
+        history.placed_elsewhere.clone_from(&previous.elsewhere);
+        history.known = Some(previous.services.clone());
+
+        return Ok(history);
+    }
+
+    // The project may have run on this host without weave.
+    history.traces_here = engine::services_with_containers(&project.name).await?;
+
+    let volumes = engine::volumes(&project.name).await?;
+    for (name, service) in &project.services {
+        let mut writable = service.volumes.iter().filter(|mount| mount.is_writable());
+
+        if writable.any(|mount| mount.source().is_some_and(|source| volumes.contains(source))) {
+            history.traces_here.insert(name.clone());
+        }
+    }
+
+    Ok(history)
+}
+
+/// Finds the services of a project by their names in WeaveDNS.
+fn running(report: &Report, project: &Project) -> Running {
+    let mut running = Running::default();
+    let Some(dns) = &report.dns else {
+        return running;
+    };
+
+    let live = dns.entries.iter().filter(|entry| entry.tombstone == 0);
+    for entry in live.filter(|entry| entry.namespace.as_ref() == Some(&project.name)) {
+        let name = strip_domain(&entry.hostname, dns.domain.trim_end_matches('.')).unwrap_or_default();
+        let Some(service) = project
+            .services
+            .keys()
+            .find(|service| service.eq_ignore_ascii_case(name))
+        else {
+            continue;
+        };
+
+        if entry.origin == report.router.name {
+            running.here.insert(service.clone());
+            continue;
+        }
+
+        let peer = report.router.peers.iter().find(|peer| peer.name == entry.origin);
+        let host = peer.map_or(&entry.origin, |peer| &peer.nick_name);
+        running
+            .elsewhere
+            .entry(service.clone())
+            .or_default()
+            .insert(host.clone());
+    }
+
+    running
+}
+
+async fn describe_host(env: &Env) -> Result<(Report, Host), Failure> {
+    let report = env.client().report().await?;
+
+    let Some(plugin) = report
+        .plugin
+        .as_ref()
+        .filter(|plugin| !plugin.driver_name.is_empty())
+    else {
+        bail!("weave's Docker plugin does not run on this host. Check 'weave options' and 'weave doctor'.");
+    };
+    let Some(ipam) = &report.ipam else {
+        bail!("Named networks need address allocation. Set the option ipalloc-range on every host.");
+    };
+    let Some((pool, _)) = report.network_pool() else {
+        bail!(
+            "This cluster needs host keys for named networks. docs/reference/hosts.md describes the switch."
+        );
+    };
+
+    let mut space = network::Networks::new(Some(pool), None, Vec::new());
+    if report.cluster.as_ref().is_some_and(|cluster| cluster.locked) {
+        space = space.with_external(ipam.range.parse().map_err(Failure::error)?);
+    }
+
+    let default_subnet = ipam.default_subnet.parse().map_err(Failure::error)?;
+    let mut subnets = vec![(network::DEFAULT.to_owned(), default_subnet)];
+    subnets.extend(
+        report
+            .networks
+            .iter()
+            .map(|network| (network.name.clone(), network.subnet)),
+    );
+
+    let host = Host {
+        driver: plugin.driver_name.clone(),
+        subnets,
+        space,
+        docker_networks: engine::networks(&[&plugin.driver_name, &plugin.mesh_driver_name]).await?,
+    };
+
+    Ok((report, host))
+}
+
+/// Writes a temporary Compose file.
+pub(crate) fn draft(text: &str) -> Result<NamedTempFile, Failure> {
+    let written = NamedTempFile::with_suffix(".yaml")
+        .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file));
+
+    written.map_err(|error| failure!("Cannot write a temporary file: {error}"))
+}
+
+/// Removes what [`setup`] has made for the project in a directory, and returns a description of each part. Networks with
+/// containers stay, for `docker compose down` to remove.
+///
+/// # Errors
+/// If the project is not found, the user has edited weave's file, or a file cannot be changed.
+pub async fn undo(selection: &Selection, env: &Env) -> Result<Vec<String>, Failure> {
+    let files = Files::find(selection)?;
+    let mut removed = Vec::new();
+
+    let (projects, others): (Vec<String>, Vec<String>) = SavedProject::all_in(&selection.project_root()?)
+        .into_keys()
+        .partition(|name| selection.name.as_ref().is_none_or(|selected| selected == name));
+
+    for project in projects {
+        // Docker may be stopped or uninstalled.
+        let mut networks = engine::networks(&[]).await.unwrap_or_default();
+        networks.retain(|_, network| network.project == project && !network.settings.is_empty());
+
+        if !engine::services_with_containers(&project)
+            .await
+            .unwrap_or_default()
+            .is_empty()
+        {
+            bail!(
+                "The project still has containers. Run 'docker compose -p {project} down' first, which keeps named volumes."
+            );
+        }
+
+        // Another project may share a network.
+        for (name, _) in networks.iter().filter(|(_, network)| !network.has_containers) {
+            engine::remove_network(name).await?;
+            removed.push(format!("the network {name}"));
+        }
+
+        // So may weave.
+        for name in SavedProject::read(&project).unwrap_or_default().networks {
+            let _ = release_network(&name, env).await;
+        }
+
+        SavedProject::remove(&project)?;
+        removed.push(format!("this host's placement of {project}"));
+    }
+
+    if !others.is_empty() {
+        return Ok(removed);
+    }
+
+    let env_file = selection.env_file();
+    let has_removed_line = files.is_default_project(selection)
+        && dotenv::set_files(&env_file, selection.env_file_origin(), None)
+            .map_err(cannot_change(&env_file))?;
+    if has_removed_line {
+        removed.push(format!("weave's line in {}", env_file.display()));
+    }
+
+    for file in files::generated_overrides(&files.sources) {
+        fs::remove_file(&file).map_err(cannot_change(&file))?;
+        removed.push(file.display().to_string());
+    }
+
+    Ok(removed)
+}

@@ -1,0 +1,81 @@
+//! Reads the labels in Docker's descriptions. An image chooses their number and size, and the daemon keeps them in memory.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::Deserializer;
+use serde::de::{MapAccess, Visitor};
+use weave_policy::sandbox;
+use weave_policy::workload::{MAX_LABELS, check_key};
+
+/// Number of bytes of a value that are kept. It exceeds the limit of `weave.egress`, so that no list becomes valid by being cut.
+const MAX_VALUE: usize = 9 << 10;
+/// Maximum length of a key that policies cannot select, in bytes, and the number of such labels that are kept.
+const MAX_OTHER_KEY: usize = 256;
+const MAX_OTHER_LABELS: usize = 64;
+
+/// Labels by their keys; `None` for JSON's null.
+type Labels = Option<BTreeMap<String, String>>;
+
+/// Deserializes at most one label more than a container may have, so that the excess is still noticed and closes the container.
+pub(crate) fn bounded<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
+    deserializer.deserialize_any(BoundedLabels)
+}
+
+struct BoundedLabels;
+
+impl<'de> Visitor<'de> for BoundedLabels {
+    type Value = Labels;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("labels")
+    }
+
+    fn visit_unit<E>(self) -> Result<Labels, E> {
+        Ok(None)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Labels, A::Error> {
+        let mut selectable = BTreeMap::new();
+        let mut others = BTreeMap::new();
+
+        while let Some((key, value)) = entries.next_entry::<String, String>()? {
+            let value = value[..value.floor_char_boundary(MAX_VALUE)].to_owned();
+
+            if check_key(&key).is_err() {
+                if key.len() <= MAX_OTHER_KEY && others.len() < MAX_OTHER_LABELS {
+                    others.insert(key, value);
+                }
+            } else if selectable.len() <= MAX_LABELS || key == sandbox::LABEL {
+                selectable.insert(key, value);
+            }
+        }
+
+        selectable.append(&mut others);
+        Ok(Some(selectable))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::{Map, Value};
+
+    use super::*;
+
+    #[test]
+    fn no_flood_of_labels_hides_a_sandbox_or_the_excess() {
+        let mut flood = Map::new();
+        for number in 0..2_000 {
+            flood.insert(format!("a{number}"), "v".into());
+            flood.insert(format!("! {number}"), "v".into());
+        }
+        flood.insert(sandbox::LABEL.to_owned(), "ü".repeat(MAX_VALUE).into());
+
+        let labels = bounded(Value::Object(flood)).unwrap().unwrap();
+
+        assert_eq!(labels.len(), MAX_LABELS + 2 + MAX_OTHER_LABELS);
+        assert_eq!(labels[sandbox::LABEL].len(), MAX_VALUE);
+        assert!(sandbox::check(&"a.example,".repeat(MAX_VALUE / 10)).is_err());
+    }
+}

@@ -1,0 +1,76 @@
+//! The part of a Compose project's placement that the daemon reads. `weave compose setup` writes it.
+//!
+//! Each project has a directory beside the daemon's data directory. Compose reads a file there too, as whichever user runs it.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::DockerContainer;
+
+/// Labels that Compose gives to containers. The first is also on its networks and volumes.
+pub const PROJECT_LABEL: &str = "com.docker.compose.project";
+pub const SERVICE_LABEL: &str = "com.docker.compose.service";
+/// `True` for a container of `docker compose run`, and `False` for one of `up`. Images don't get it.
+pub const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
+
+/// [`root`] as Compose computes it when it reads a file.
+pub const ROOT_EXPRESSION: &str = "${WEAVE_DATA_DIR-/var/lib/weave}-compose";
+/// Name of the file with a [`SavedPlacement`], in its project's directory.
+pub const FILE_NAME: &str = "placement.json";
+
+/// Services of a project that may run on this host.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SavedPlacement {
+    /// Directory with the project's files.
+    pub directory: PathBuf,
+    pub allowed: BTreeSet<String>,
+    /// Names and aliases of all services, wherever they run.
+    pub names: Vec<String>,
+}
+
+/// Returns the directory that has one directory for each project.
+#[must_use]
+pub fn root() -> PathBuf {
+    let mut path = std::env::var_os("WEAVE_DATA_DIR").unwrap_or_else(|| "/var/lib/weave".into());
+    path.push("-compose");
+
+    path.into()
+}
+
+/// Returns a project's directory below [`root`]; `None` if Compose allows no such name.
+#[must_use]
+pub fn directory_of(project: &str) -> Option<PathBuf> {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
+
+    (!project.is_empty() && project.chars().all(is_allowed)).then(|| root().join(project))
+}
+
+impl SavedPlacement {
+    /// Returns `None` unless the project was set up on this host.
+    #[must_use]
+    pub fn read(project: &str) -> Option<Self> {
+        weave_types::file::read_json(&directory_of(project)?.join(FILE_NAME))
+    }
+
+    /// Returns the placement of a container's project.
+    pub(crate) fn of(container: &DockerContainer) -> Option<Self> {
+        Self::read(container.labels.get(PROJECT_LABEL)?)
+    }
+}
+
+impl DockerContainer {
+    /// Returns the container's service if that is placed elsewhere, or was added to the project later. Compose starts such a
+    /// service if it isn't given the host's file, or that file is out of date.
+    pub(crate) fn unplaced_service(&self) -> Option<&String> {
+        // An image that Compose has built has the other two labels.
+        self.labels.get(ONE_OFF_LABEL)?;
+
+        let placement = SavedPlacement::of(self)?;
+        self.labels
+            .get(SERVICE_LABEL)
+            .filter(|service| !placement.allowed.contains(*service))
+    }
+}
