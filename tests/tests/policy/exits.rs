@@ -239,7 +239,12 @@ fn a_forged_source_passes_no_policy_at_a_published_port() {
 
         let mut buffer = [0; 100];
         server.set_read_timeout(Some(LIMIT))?;
-        let length = server.recv(&mut buffer)?;
+
+        // The export probes its target with datagrams that have no text.
+        let mut length = 0;
+        while !buffer[..length].iter().any(u8::is_ascii_alphabetic) {
+            length = server.recv(&mut buffer)?;
+        }
         let first = String::from_utf8_lossy(&buffer[..length]);
 
         ensure!(first == "honest", "db has got a datagram from {first}");

@@ -1,6 +1,7 @@
 //! Queries to the Docker engine: state and description of containers.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use hyper::Method;
 use serde::Deserialize;
@@ -118,14 +119,21 @@ pub(crate) async fn kill(host: &str, id: &str) -> Result<(), NetError> {
 
 /// Sets the restart policy of a container to `no`.
 pub(crate) async fn disable_restarts(host: &str, id: &str) -> Result<(), NetError> {
+    const ATTEMPTS: usize = 40;
+    const INTERVAL: Duration = Duration::from_millis(250);
+
+    let path = format!("/containers/{id}/update");
     let update = serde_json::json!({"RestartPolicy": {"Name": "no"}});
-    let updated = client::send(
-        host,
-        Method::POST,
-        &format!("/containers/{id}/update"),
-        Some(&update),
-    )
-    .await;
+
+    // Docker refuses the update while it has yet to notice that the container's process has ended.
+    for _ in 1..ATTEMPTS {
+        match client::send(host, Method::POST, &path, Some(&update)).await {
+            Err(DockerError::Refused(_)) => tokio::time::sleep(INTERVAL).await,
+            result => return result.map_err(|failure| inspect_error(host, id, failure)),
+        }
+    }
+
+    let updated = client::send(host, Method::POST, &path, Some(&update)).await;
     updated.map_err(|failure| inspect_error(host, id, failure))
 }
 

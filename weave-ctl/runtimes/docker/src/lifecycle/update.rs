@@ -187,7 +187,9 @@ impl UpdateJob {
     async fn inspect(&mut self, saved: Option<SavedContainer>) -> Result<UpdateOutcome, StepError> {
         let found = match self.find(saved).await? {
             Some(found) if found.running => Arc::new(found),
-            Some(found) if self.is_escaping(&found) => return Ok(UpdateOutcome::Escaping),
+            Some(found) if found.is_restarting && self.would_escape(&found) => {
+                return Ok(UpdateOutcome::Escaping);
+            }
             Some(_) => return Ok(UpdateOutcome::Stopped),
             None => return Ok(UpdateOutcome::Missing),
         };
@@ -195,6 +197,10 @@ impl UpdateJob {
         self.ours = self.endpoints_with_record(&found).await;
         self.opened = match found.open(self.id.as_str()) {
             Ok(opened) => Some(Arc::new(opened)),
+            // A busy engine takes a while to notice an exit.
+            Err(NetError::Died(_) | NetError::NotRunning(_)) if self.would_escape(&found) => {
+                return Ok(UpdateOutcome::Escaping);
+            }
             Err(error @ (NetError::Died(_) | NetError::NotRunning(_) | NetError::OtherHost { .. })) => {
                 tracing::debug!(%error, "skipping container");
                 None
@@ -226,8 +232,9 @@ impl UpdateJob {
         })))
     }
 
-    /// Returns whether a sandbox is about to get another start without weave. One that exits at once is never found running.
-    fn is_escaping(&self, found: &DockerContainer) -> bool {
+    /// Returns whether a sandbox that has exited would get another start without weave. One that exits at once is never found
+    /// running.
+    fn would_escape(&self, found: &DockerContainer) -> bool {
         let is_confined_at_start = found.network_mode == "none"
             || found.waits_for_weave()
             || found
@@ -235,7 +242,7 @@ impl UpdateJob {
                 .iter()
                 .any(|endpoint| self.host.is_weave_network(endpoint));
 
-        found.is_sandbox() && found.is_restarting && found.has_restart_policy && !is_confined_at_start
+        found.is_sandbox() && found.has_restart_policy && !is_confined_at_start
     }
 
     fn explain(&self, text: &str) {
