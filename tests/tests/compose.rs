@@ -117,14 +117,12 @@ fn services_on_three_servers_find_each_other() {
                 .engine
                 .launch(&["--ipalloc-init=consensus=3", subnet, &first])?;
         }
-        for (server, service) in [(&one, "web"), (&two, "db"), (&three, "cache")] {
-            let setup = [
-                "compose",
-                "setup",
-                "--project-directory",
-                &server.project,
-                service,
-            ];
+        for (server, line) in [
+            (&one, "--host=host1"),
+            (&two, "--host=host2"),
+            (&three, "--host=host3"),
+        ] {
+            let setup = ["compose", "setup", "--project-directory", &server.project, line];
             server.engine.weave(&setup)?.ok()?;
         }
 

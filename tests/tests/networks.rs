@@ -4,6 +4,7 @@ mod attach;
 mod bridge;
 mod cli;
 mod compose;
+mod deploy;
 mod frames;
 mod names;
 mod oracle;

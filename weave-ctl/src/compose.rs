@@ -1,15 +1,15 @@
-//! `weave compose setup` and `undo` (docs/reference/compose.md).
+//! `weave compose` (docs/reference/compose.md).
 
 use std::path::PathBuf;
 
-use weave_compose::{Choice, Selection, Services, Setup, SetupRequest, setup, undo};
+use weave_compose::{Choice, Selection, Services, Setup, SetupRequest, deploy, setup, undo};
 
 use crate::{Env, Outcome, note, out, shell};
 
 /// Run a Docker Compose project on several hosts
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Examples:\n  weave compose setup proxy web\n  weave compose setup -f compose.yaml -f production.yaml db\n  weave compose undo"
+    after_help = "Examples:\n  weave compose up\n  weave compose logs -f web\n  weave compose exec db psql\n  weave compose -f compose.yaml -f production.yaml up\n  weave compose setup proxy web"
 )]
 pub(crate) struct ComposeArgs {
     #[command(subcommand)]
@@ -20,10 +20,68 @@ pub(crate) struct ComposeArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
+    /// Copy the project to the hosts in x-weave.hosts over SSH, and start or update its services
+    Up(UpArgs),
+    /// Remove the project's containers on all its hosts
+    Down(ForwardedArgs),
+    /// List the project's containers on all its hosts
+    Ps(ForwardedArgs),
+    /// Show the logs of all hosts
+    Logs(ForwardedArgs),
+    /// Restart services, on one host at a time
+    Restart(ForwardedArgs),
+    /// Pull the images of services on their hosts
+    Pull(ForwardedArgs),
+    /// Run a command in a service's container, on its first host
+    Exec(ForwardedArgs),
+    /// Run a command in a new container of a service, on its first host
+    Run(ForwardedArgs),
     /// Put the project's networks on weave, and choose the services that run on this host
     Setup(SetupArgs),
     /// Remove what setup has written
     Undo(ProjectArgs),
+    /// Work for another machine's 'weave compose'
+    #[command(hide = true)]
+    Agent {
+        project: String,
+        #[arg(last = true)]
+        arguments: Vec<String>,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct UpArgs {
+    /// Check the hosts, and only show what would change
+    #[arg(long)]
+    dry_run: bool,
+    // People type these out of habit, and they are what happens anyway.
+    #[arg(short, long, hide = true)]
+    detach: bool,
+    #[arg(long, hide = true)]
+    build: bool,
+    #[arg(long, hide = true)]
+    wait: bool,
+    #[command(flatten)]
+    volumes: VolumeArgs,
+    #[command(flatten)]
+    project: ProjectArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct ForwardedArgs {
+    /// Options and services, as for 'docker compose'
+    #[arg(value_name = "ARGUMENT", trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<String>,
+}
+
+impl ForwardedArgs {
+    fn forward(&self, command: &str, project: ProjectArgs) -> Outcome {
+        deploy::forward(
+            &project.followed_by(ProjectArgs::default()),
+            command,
+            &self.arguments,
+        )
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -72,7 +130,7 @@ impl SetupArgs {
 }
 
 // Accepted before the action, as Compose has them, and after it. A global option would lose the values on one side.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Default, clap::Args)]
 struct ProjectArgs {
     /// Compose file; can be repeated
     #[arg(short, long, value_name = "FILE")]
@@ -101,6 +159,23 @@ impl ProjectArgs {
 
 pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
     match args.action {
+        Action::Up(after) => {
+            let new_volumes = after.volumes.new_volumes.into_iter().collect();
+            deploy::up(
+                &args.project.followed_by(after.project),
+                &new_volumes,
+                after.dry_run,
+            )?;
+        }
+        Action::Down(after) => after.forward("down", args.project)?,
+        Action::Ps(after) => after.forward("ps", args.project)?,
+        Action::Logs(after) => after.forward("logs", args.project)?,
+        Action::Restart(after) => after.forward("restart", args.project)?,
+        Action::Pull(after) => after.forward("pull", args.project)?,
+        Action::Exec(after) => after.forward("exec", args.project)?,
+        Action::Run(after) => after.forward("run", args.project)?,
+        Action::Agent { project, arguments } if arguments.is_empty() => deploy::serve(&project, env).await?,
+        Action::Agent { project, arguments } => deploy::run_compose(&project, &arguments).await?,
         Action::Setup(after) => {
             let request = after.request();
             let done = setup(&args.project.followed_by(after.project), request, env).await?;

@@ -475,7 +475,9 @@ fn runnable(prefix: &str, parent: &clap::Command) -> Vec<(String, clap::Command)
 #[test]
 fn every_reading_command_takes_json() {
     let acting = words(
-        "attach attach-bridge cni/install cni/uninstall compose/setup compose/undo connect detach dns-add dns-remove expose forget grant hide init \
+        "attach attach-bridge cni/install cni/uninstall compose/setup compose/undo \
+         compose/up compose/down compose/ps compose/logs compose/restart compose/pull compose/exec compose/run compose/agent \
+         connect detach dns-add dns-remove expose forget grant hide init \
          join kube launch lock migrate move network/rm options/set options/unset password/change password/finish policy/apply \
          policy/delete prime recover reset restart revoke rmpeer run scope service/bind service/export service/import \
          service/remove service/route setup stop backup restore",

@@ -233,7 +233,7 @@ fn a_placed_project_is_safe_to_copy_and_to_run_with_its_own_file() {
             two,
             "shop",
             "compose.yaml",
-            &PLACED.replace("1000", "${TIME-1000}"),
+            &PLACED.replace("sleep 1000", "'sleep ${TIME-1000}'"),
         )?;
         let script = "echo TIME=7 >.env; touch other.env; docker compose --env-file other.env config";
         expect(two, script, &["1000"])?;

@@ -19,6 +19,14 @@ pub(crate) fn without_our_line(text: &str) -> String {
     text.split_inclusive('\n').filter(|line| !is_ours(line)).collect()
 }
 
+/// Like [`without_our_line`], for any file of a project.
+pub(crate) fn users_part(content: Vec<u8>) -> Vec<u8> {
+    match std::str::from_utf8(&content) {
+        Ok(text) if text.contains(MARKER) => without_our_line(text).into_bytes(),
+        _ => content,
+    }
+}
+
 /// Returns the last value of a variable. The user's own lines come before weave's, which is derived from them.
 pub(crate) fn value(text: &str, name: &str) -> Option<String> {
     let is_assignment = |line: &&str| {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use weave_docker::DockerError;
@@ -11,6 +12,60 @@ use weave_docker::plugin::listing::is_automatic;
 
 use crate::networks::{DockerNetwork, OWNER_LABEL, SETTINGS_LABEL};
 use crate::{Failure, Outcome};
+
+/// Container of a Compose service.
+#[derive(Clone, Debug)]
+pub(crate) struct ServiceContainer {
+    pub id: String,
+    pub name: String,
+    pub service: String,
+    pub state: ContainerState,
+    /// Time since the latest start, in seconds.
+    pub uptime: f64,
+    /// Number of starts by its restart policy.
+    pub restarts: u64,
+    /// IPv4 addresses.
+    pub addresses: Vec<String>,
+}
+
+/// State of a container, as far as a deployment waits for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ContainerState {
+    /// Created or paused.
+    Idle,
+    /// Running, without a health check.
+    Running,
+    /// Running, with a health check that has not passed yet.
+    Starting,
+    Healthy,
+    Unhealthy,
+    /// Ended, and about to be started again by its restart policy.
+    Restarting,
+    /// Ended with this status.
+    Exited(i64),
+}
+
+impl ContainerState {
+    /// Reads the field `State` of an inspection.
+    fn of(state: &Value) -> Self {
+        match (state["Status"].as_str(), state["Health"]["Status"].as_str()) {
+            (Some("running"), Some("starting")) => Self::Starting,
+            (Some("running"), Some("healthy")) => Self::Healthy,
+            (Some("running"), Some("unhealthy")) => Self::Unhealthy,
+            (Some("running"), _) => Self::Running,
+            (Some("restarting"), _) => Self::Restarting,
+            (Some("exited" | "dead"), _) => Self::Exited(state["ExitCode"].as_i64().unwrap_or(-1)),
+            _ => Self::Idle,
+        }
+    }
+
+    pub fn is_running(self) -> bool {
+        matches!(
+            self,
+            Self::Running | Self::Starting | Self::Healthy | Self::Unhealthy
+        )
+    }
+}
 
 fn unanswered(error: &DockerError) -> Failure {
     failure!("Cannot ask Docker: {error}\nDocker must run, and you must be root or in the group docker.")
@@ -97,16 +152,49 @@ pub(crate) async fn volumes(project: &str) -> Result<BTreeSet<String>, Failure> 
         .collect())
 }
 
-/// Returns the services of a project that have containers on this host. Those of `docker compose run` don't count.
-pub(crate) async fn services_with_containers(project: &str) -> Result<BTreeSet<String>, Failure> {
+/// Returns the containers of a project. Those of `docker compose run` are left out.
+pub(crate) async fn containers(project: &str) -> Result<Vec<ServiceContainer>, Failure> {
     let listed: Vec<Value> = get(&format!("/containers/json?all=true&{}", filter(project))).await?;
+    let mut containers = Vec::new();
 
     // A container from an image that Compose has built has the label of the project, but not this one.
-    Ok(listed
+    for summary in listed
         .iter()
-        .filter(|container| container["Labels"][ONE_OFF_LABEL] == "False")
-        .map(|container| text(&container["Labels"][SERVICE_LABEL]))
-        .collect())
+        .filter(|summary| summary["Labels"][ONE_OFF_LABEL] == "False")
+    {
+        let path = format!("/containers/{}/json", text(&summary["Id"]));
+
+        match weave_docker::get_from_default_host(&path).await {
+            Ok(details) => containers.push(describe(&details)),
+            Err(DockerError::NotFound(_)) => {}
+            Err(error) => return Err(unanswered(&error)),
+        }
+    }
+
+    Ok(containers)
+}
+
+fn describe(details: &Value) -> ServiceContainer {
+    let started = text(&details["State"]["StartedAt"]).parse::<Timestamp>();
+    let endpoints = details["NetworkSettings"]["Networks"]
+        .as_object()
+        .into_iter()
+        .flatten();
+
+    ServiceContainer {
+        id: text(&details["Id"]),
+        name: text(&details["Name"]).trim_start_matches('/').to_owned(),
+        service: text(&details["Config"]["Labels"][SERVICE_LABEL]),
+        state: ContainerState::of(&details["State"]),
+        uptime: started.map_or(0.0, |started| {
+            Timestamp::now().duration_since(started).as_secs_f64()
+        }),
+        restarts: details["RestartCount"].as_u64().unwrap_or_default(),
+        addresses: endpoints
+            .map(|(_, endpoint)| text(&endpoint["IPAddress"]))
+            .filter(|address| !address.is_empty())
+            .collect(),
+    }
 }
 
 /// Returns the paths at which an image declares volumes; none if this host lacks the image.

@@ -3,11 +3,15 @@
 //! [`setup`] prepares one host. It creates the project's networks as named networks, and writes a Compose file that keeps the
 //! services of other hosts from starting. That file lives outside the project. The project only gets a reference to it, which is
 //! the same on all hosts, so the directory can be copied and committed.
+//!
+//! [`deploy`] works on all hosts from one machine. It connects over SSH, copies the project, and has each host run [`setup`] and
+//! stock Compose.
 #![forbid(unsafe_code)]
 
 #[macro_use]
 extern crate weave_client;
 
+pub mod deploy;
 mod dotenv;
 mod engine;
 mod files;
@@ -27,6 +31,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use weave_client::{Env, Failure, Outcome};
 
@@ -40,7 +45,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_FILE_SIZE: u64 = 16 << 20;
 
 /// Options of Compose that select a project.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Selection {
     /// Values of `--file`.
     pub files: Vec<PathBuf>,

@@ -97,8 +97,7 @@ impl Placement {
         let mut active = Services::new();
         let mut stateful = Services::new();
         for (name, service) in &project.services {
-            let is_on = |profile: &str| profile == "*" || service.profiles.contains(profile.trim());
-            if service.replicas() > 0 && (service.profiles.is_empty() || profiles.split(',').any(is_on)) {
+            if service.is_active(profiles) {
                 active.insert(name.clone());
             }
             let mut mounts = project.local_mounts(service).into_iter();

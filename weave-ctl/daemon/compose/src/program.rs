@@ -10,7 +10,7 @@ use crate::setup::draft;
 use crate::{Failure, Selection, TIMEOUT, render};
 
 /// Options of `config` that select the services of all profiles.
-const ALL_PROFILES: [&str; 2] = ["--profile", "*"];
+pub(crate) const ALL_PROFILES: [&str; 2] = ["--profile", "*"];
 
 /// Ways to run Compose, the preferred one first: program and first argument.
 const PROGRAMS: [(&str, Option<&str>); 2] = [("docker", Some("compose")), ("docker-compose", None)];
@@ -112,9 +112,18 @@ impl Compose {
         Project::parse(&text)
     }
 
-    /// Reads the services that `up` would start.
-    pub async fn read_active(&self, files: &[PathBuf]) -> Result<Project, Failure> {
-        Project::parse(&self.config(files, &[], &[]).await?)
+    /// Reads the services that `up` would start with these profiles.
+    pub async fn read_active(
+        &self,
+        files: &[PathBuf],
+        profiles: impl IntoIterator<Item = &String>,
+    ) -> Result<Project, Failure> {
+        let options: Vec<&str> = profiles
+            .into_iter()
+            .flat_map(|profile| ["--profile", profile])
+            .collect();
+
+        Project::parse(&self.config(files, &options, &[]).await?)
     }
 
     /// Reads a project whose services cannot all run at once: some lack their `env_file`, or have the same `container_name`.

@@ -23,6 +23,33 @@ pub(crate) struct Project {
     /// Networks that services use, by their keys in the file.
     pub networks: BTreeMap<String, Network>,
     pub volumes: BTreeMap<String, Option<Volume>>,
+    secrets: BTreeMap<String, MountedFile>,
+    configs: BTreeMap<String, MountedFile>,
+    /// The whole output of `config`.
+    #[serde(skip)]
+    pub document: Value,
+}
+
+/// Entry of `secrets` or `configs`, at the top of the file or in a service.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct MountedFile {
+    /// Path on the host. Only the entries at the top have one.
+    file: Option<String>,
+    /// Key of the entry at the top that a service uses.
+    source: String,
+}
+
+/// File or directory of the host that a service gets.
+pub(crate) struct MountedPath<'a> {
+    pub path: &'a str,
+    pub is_writable: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Dependency {
+    condition: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -48,6 +75,9 @@ pub(crate) struct Service {
     pub build: Option<Value>,
     pub container_name: String,
     pub hostname: String,
+    pub depends_on: BTreeMap<String, Dependency>,
+    secrets: Vec<MountedFile>,
+    configs: Vec<MountedFile>,
     pub labels: BTreeMap<String, String>,
     pub profiles: BTreeSet<String>,
     pub scale: Option<u64>,
@@ -66,6 +96,21 @@ pub(crate) struct Service {
 impl Service {
     pub fn replicas(&self) -> u64 {
         self.scale.or(self.deploy["replicas"].as_u64()).unwrap_or(1)
+    }
+
+    /// Returns whether `up` starts the service with this value of `COMPOSE_PROFILES`.
+    pub fn is_active(&self, profiles: &str) -> bool {
+        let mut enabled = profiles.split(',').map(str::trim);
+        let has_profile = enabled.any(|profile| profile == "*" || self.profiles.contains(profile));
+
+        self.replicas() > 0 && (self.profiles.is_empty() || has_profile)
+    }
+
+    pub fn has_static_address(&self) -> bool {
+        self.networks
+            .values()
+            .flatten()
+            .any(|network| !network.ipv4_address.is_empty())
     }
 
     /// Returns whether the user has declared that the service needs none of the data in its volumes.
@@ -165,6 +210,7 @@ impl Project {
     /// Parses the output of `config`, and adds what Compose leaves implicit.
     pub fn parse(text: &str) -> Result<Self, Failure> {
         let mut project = from_yaml::<Self>(text)?;
+        project.document = from_yaml(text)?;
 
         // Names appear in commands that weave suggests.
         if let Some(name) = project.services.keys().find(|name| name.starts_with('-')) {
@@ -201,6 +247,46 @@ impl Project {
 
     pub fn service_names(&self) -> Services {
         self.services.keys().cloned().collect()
+    }
+
+    /// Returns whether another service starts only after this one has ended.
+    pub fn awaits_completion_of(&self, name: &str) -> bool {
+        let mut dependencies = self
+            .services
+            .values()
+            .filter_map(|service| service.depends_on.get(name));
+
+        dependencies.any(|dependency| dependency.condition == "service_completed_successfully")
+    }
+
+    /// Returns the sources of a service's bind mounts, secrets and configs.
+    pub fn mounted_paths(&self, name: &str) -> impl Iterator<Item = MountedPath<'_>> {
+        let mut paths = Vec::new();
+        let Some(service) = self.services.get(name) else {
+            return paths.into_iter();
+        };
+
+        for mount in &service.volumes {
+            if let Some(path) = mount.source().filter(|source| source.starts_with('/')) {
+                let is_writable = mount.is_writable();
+                paths.push(MountedPath { path, is_writable });
+            }
+        }
+
+        for (used, defined) in [
+            (&service.secrets, &self.secrets),
+            (&service.configs, &self.configs),
+        ] {
+            let files = used
+                .iter()
+                .filter_map(|entry| defined.get(&entry.source)?.file.as_deref());
+            paths.extend(files.map(|path| MountedPath {
+                path,
+                is_writable: false,
+            }));
+        }
+
+        paths.into_iter()
     }
 
     /// Returns the names by which the services can be looked up.

@@ -23,6 +23,7 @@ pub(crate) const EMPTY_FILE: &str = "written-by-weave-compose-setup.empty.yaml";
 const GROUP: &str = "docker";
 const DIRECTORY_MODE: u32 = 0o2775;
 const FILE_MODE: u32 = 0o664;
+const PRIVATE_FILE_MODE: u32 = 0o660;
 
 /// Result of the latest `setup` of a project on this host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -83,6 +84,11 @@ impl SavedProject {
 
 fn write_file(path: &Path, text: &str) -> Outcome {
     replace_durably(path, text.as_bytes(), FILE_MODE).map_err(cannot_change(path))
+}
+
+/// Writes a file that only Docker's group may read.
+pub(crate) fn write_private_file(path: &Path, text: &str) -> Outcome {
+    replace_durably(path, text.as_bytes(), PRIVATE_FILE_MODE).map_err(cannot_change(path))
 }
 
 pub(crate) fn directory_of(project: &str) -> Result<PathBuf, Failure> {

@@ -71,12 +71,12 @@ pub async fn setup(selection: &Selection, request: SetupRequest, env: &Env) -> R
 }
 
 /// Project, with the decisions for this host.
-struct Inspection {
+pub(crate) struct Inspection {
     compose: Compose,
     files: Files,
-    project: Project,
-    placement: Placement,
-    networks: NetworkPlan,
+    pub project: Project,
+    pub placement: Placement,
+    pub networks: NetworkPlan,
     /// Record that replaces the host's earlier one.
     record: SavedProject,
     /// Networks that the earlier record lists.
@@ -85,7 +85,7 @@ struct Inspection {
 }
 
 impl Inspection {
-    async fn new(selection: &Selection, request: SetupRequest, env: &Env) -> Result<Self, Failure> {
+    pub async fn new(selection: &Selection, request: SetupRequest, env: &Env) -> Result<Self, Failure> {
         let compose = Compose::find(selection).await?;
         let files = Files::find(selection)?;
         let project = compose.read(&files.sources).await?;
@@ -123,16 +123,6 @@ impl Inspection {
         let directory = selection.project_root()?;
         check_shared_env_file(&files, &project, &directory)?;
 
-        if let Some(previous) = &previous
-            && previous.placement.directory != directory
-        {
-            placement.warnings.push(format!(
-                "This replaces the placement of the project {} in {}. If that is another project, give one of them another name, and set up both again.",
-                project.name,
-                quoted(&previous.placement.directory.to_string_lossy())
-            ));
-        }
-
         let record = SavedProject {
             placement: SavedPlacement {
                 directory,
@@ -164,6 +154,26 @@ impl Inspection {
         render::host_file(&self.project, &self.placement.excluded, &self.networks.planned)
     }
 
+    /// Returns what will not work as it does on one host.
+    pub fn warnings(&self) -> Vec<String> {
+        [self.networks.warnings.as_slice(), &self.placement.warnings].concat()
+    }
+
+    /// Reads the project as Compose will see it on this host. Unlike the first reading, this needs the `env_file`s of its services.
+    pub async fn read_placed(&self) -> Result<Project, Failure> {
+        let draft = draft(&self.host_file())?;
+        let profiles = self
+            .placement
+            .here
+            .iter()
+            .filter_map(|name| self.project.services.get(name));
+        let profiles = profiles.flat_map(|service| &service.profiles);
+
+        self.compose
+            .read_active(&self.files.followed_by(draft.path()), profiles)
+            .await
+    }
+
     /// Removes the networks that the project no longer uses here, or that have other settings. None of them has containers.
     async fn remove_old_networks(&self, env: &Env) -> Outcome {
         for name in &self.networks.outdated {
@@ -184,7 +194,17 @@ impl Inspection {
         let host_file = saved::create_directory(name)?.join(HOST_FILE);
         self.files.check_writable()?;
 
-        let mut warnings = [self.networks.warnings.as_slice(), &self.placement.warnings].concat();
+        let mut warnings = self.warnings();
+        if let Some(previous) = SavedProject::read(name)
+            && previous.placement.directory != self.record.placement.directory
+        {
+            warnings.push(format!(
+                "This replaces the placement of the project {name} in {}. If that is another project, give one of them another \
+                 name, and set up both again.",
+                quoted(&previous.placement.directory.to_string_lossy())
+            ));
+        }
+
         for network in self.networks.used() {
             warnings.extend(self.create_network(network, env).await?);
         }
@@ -261,7 +281,7 @@ impl Inspection {
 
     /// Checks the project as Compose now reads it from these files, because its versions merge files differently.
     async fn verify(&self, files: &[PathBuf]) -> Outcome {
-        let merged = self.compose.read_active(files).await?;
+        let merged = self.compose.read_active(files, []).await?;
 
         let mut excluded = self
             .placement
@@ -397,7 +417,11 @@ async fn read_history(
     }
 
     // The project may have run on this host without weave.
-    history.traces_here = engine::services_with_containers(&project.name).await?;
+    let containers = engine::containers(&project.name).await?;
+    history.traces_here = containers
+        .into_iter()
+        .map(|container| container.service)
+        .collect();
 
     let volumes = engine::volumes(&project.name).await?;
     for (name, service) in &project.services {
@@ -515,11 +539,7 @@ pub async fn undo(selection: &Selection, env: &Env) -> Result<Vec<String>, Failu
         let mut networks = engine::networks(&[]).await.unwrap_or_default();
         networks.retain(|_, network| network.project == project && !network.settings.is_empty());
 
-        if !engine::services_with_containers(&project)
-            .await
-            .unwrap_or_default()
-            .is_empty()
-        {
+        if !engine::containers(&project).await.unwrap_or_default().is_empty() {
             bail!(
                 "The project still has containers. Run 'docker compose -p {project} down' first, which keeps named volumes."
             );

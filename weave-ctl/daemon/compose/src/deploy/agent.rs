@@ -1,0 +1,579 @@
+//! `weave compose agent`: the part of a deployment that runs on a host, as the user who has logged in with SSH.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use weave_client::output::note;
+use weave_types::file::read_json;
+
+use super::protocol::{
+    Departure, Deployment, HostPlan, RESPONSE_PREFIX, Relations, Request, Response, ServiceChange,
+    StartedService, Upload, VERSION,
+};
+use super::services::{self, Goal, LocalService};
+use super::sync::{self, FileChanges, Manifest};
+use crate::program::{ALL_PROFILES, Compose};
+use crate::project::{Project, join, quoted};
+use crate::saved::{self, SavedProject};
+use crate::setup::Inspection;
+use crate::{Env, Failure, Outcome, Selection, SetupRequest, cannot_change, checksum, engine, setup};
+
+/// Time without a heartbeat after which the client counts as gone.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
+const LOCK_INTERVAL: Duration = Duration::from_millis(200);
+/// Name of the file with a [`DeployedState`], in the project's records.
+const STATE_FILE: &str = "deployed.json";
+
+/// Record of a project's deployments on this host.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct DeployedState {
+    /// Directory of the project; `None` before its first copy.
+    directory: Option<PathBuf>,
+    manifest: Manifest,
+    /// Words that run Compose for the project.
+    compose: Vec<String>,
+    /// Inputs with which each service was last started.
+    services: BTreeMap<String, ServiceInputs>,
+}
+
+/// Hashes of what a service is made of.
+#[derive(Clone, Serialize, Deserialize)]
+struct ServiceInputs {
+    settings: String,
+    /// Compose doesn't notice a change of these.
+    mounted_files: BTreeMap<PathBuf, String>,
+}
+
+impl ServiceInputs {
+    /// Returns whether a mounted file is new, changed or gone. The current directory must be the project's, or its preview.
+    fn has_other_files_than(&self, old: &Self) -> bool {
+        let mut files = self.mounted_files.iter();
+        let is_changed = files.any(|(path, hash)| old.mounted_files.get(path) != Some(hash));
+
+        is_changed || old.mounted_files.keys().any(|path| !path.exists())
+    }
+}
+
+impl DeployedState {
+    fn read(project: &str) -> Result<Self, Failure> {
+        Ok(read_json(&saved::directory_of(project)?.join(STATE_FILE)).unwrap_or_default())
+    }
+
+    fn write(&self, project: &str) -> Outcome {
+        let text = serde_json::to_string(self).map_err(Failure::error)?;
+
+        saved::write_private_file(&saved::directory_of(project)?.join(STATE_FILE), &text)
+    }
+
+    /// Returns the directory of an earlier `setup` or deployment.
+    fn known_directory(&self, project: &str) -> Option<PathBuf> {
+        let set_up = SavedProject::read(project).map(|saved| saved.placement.directory);
+
+        set_up.or(self.directory.clone())
+    }
+}
+
+/// Returns whether a deployment has brought these Compose files into a directory of this machine.
+pub(super) fn is_deployed_copy(project: &str, directory: &Path, definitions: &BTreeSet<PathBuf>) -> bool {
+    let state = DeployedState::read(project).unwrap_or_default();
+
+    state.directory.as_deref() == Some(directory) && sync::has_created(&state.manifest, definitions)
+}
+
+/// Answers the requests of `weave compose up` for a project on standard input, until that ends.
+///
+/// # Errors
+/// If the client has gone silent.
+pub async fn serve(project: &str, env: &Env) -> Outcome {
+    let mut agent = Agent {
+        project,
+        env,
+        lock: None,
+        checked: None,
+    };
+
+    let (sender, mut lines) = mpsc::channel(1);
+    std::thread::spawn(move || {
+        for line in io::stdin().lines().map_while(Result::ok) {
+            if sender.blocking_send(line).is_err() {
+                return;
+            }
+        }
+    });
+
+    while let Some(line) = next_request(&mut lines).await? {
+        // A step may wait for long. The next line that is no heartbeat is the end of the input.
+        let result = tokio::select! {
+            result = agent.handle(&line) => result,
+            _ = next_request(&mut lines) => return Ok(()),
+        };
+
+        let response: Response<Value> = result.map_err(|failure| failure.text);
+        writeln!(io::stdout(), "{RESPONSE_PREFIX}{}", json!(response)).map_err(Failure::error)?;
+    }
+
+    Ok(())
+}
+
+/// Skips heartbeats. Returns `None` at the end of the input.
+async fn next_request(lines: &mut mpsc::Receiver<String>) -> Result<Option<String>, Failure> {
+    loop {
+        match tokio::time::timeout(SILENCE_TIMEOUT, lines.recv()).await {
+            Err(_) => bail!("The deploying machine has gone silent."),
+            Ok(Some(line)) if line.is_empty() => {}
+            Ok(line) => return Ok(line),
+        }
+    }
+}
+
+/// Replaces this process with Compose, which gets these arguments after the project's options.
+///
+/// # Errors
+/// If the project was never deployed or set up on this host, or Compose is missing.
+pub async fn run_compose(project: &str, arguments: &[String]) -> Outcome {
+    let state = DeployedState::read(project)?;
+    let Some(saved) = SavedProject::read(project) else {
+        bail!("The project {project} is not on this host yet. Run 'weave compose up'.");
+    };
+
+    let changes_containers = arguments
+        .first()
+        .is_some_and(|verb| verb == "down" || verb == "restart");
+    let _lock = if changes_containers {
+        Some(lock(project).await?)
+    } else {
+        None
+    };
+
+    let mut words = state.compose;
+    if words.is_empty() {
+        let selection = Selection {
+            name: Some(project.to_owned()),
+            ..Selection::default()
+        };
+        words = Compose::find(&selection).await?.words(&[]);
+    }
+    if arguments.first().is_some_and(|verb| verb == "down") {
+        words.extend(ALL_PROFILES.map(str::to_owned));
+    }
+    words.extend_from_slice(arguments);
+
+    let directory = &saved.placement.directory;
+    let error = Command::new(&words[0])
+        .args(&words[1..])
+        .current_dir(directory)
+        .env("PWD", directory)
+        .exec();
+
+    bail!("Cannot run Compose in {}: {error}", directory.display())
+}
+
+/// Waits for the lock of a project. Programs inherit it, so it lasts as long as a Compose that has outlived its agent.
+async fn lock(project: &str) -> Result<File, Failure> {
+    let directory = saved::create_directory(project)?;
+    let file = File::open(&directory).map_err(cannot_change(&directory))?;
+
+    if file.try_lock().is_err() {
+        note(&format!("Waiting for another command that works on {project}"));
+
+        while let Err(error) = file.try_lock() {
+            if let fs::TryLockError::Error(error) = error {
+                return Err(cannot_change(&directory)(error));
+            }
+            tokio::time::sleep(LOCK_INTERVAL).await;
+        }
+    }
+
+    let inherit = nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::empty());
+    nix::fcntl::fcntl(&file, inherit).map_err(Failure::error)?;
+
+    Ok(file)
+}
+
+struct Agent<'a> {
+    project: &'a str,
+    env: &'a Env,
+    lock: Option<File>,
+    checked: Option<CheckedDeployment>,
+}
+
+/// Deployment that has passed its check.
+struct CheckedDeployment {
+    directory: PathBuf,
+    selection: Selection,
+    request: SetupRequest,
+    files: FileChanges,
+    /// The project with all services, as the user has written it.
+    project: Project,
+    inputs: BTreeMap<String, ServiceInputs>,
+}
+
+impl Agent<'_> {
+    async fn handle(&mut self, line: &str) -> Result<Value, Failure> {
+        match (serde_json::from_str(line), &self.checked) {
+            (Ok(Request::Lock { version: VERSION }), _) => {
+                self.lock = Some(lock(self.project).await?);
+                Ok(Value::Null)
+            }
+            (Ok(Request::Check(deployment)), _) if self.lock.is_some() => {
+                Ok(json!(self.check(*deployment).await?))
+            }
+            (Ok(Request::Install), Some(checked)) => Ok(json!(self.install(checked).await?)),
+            (Ok(Request::Start { service, probation }), Some(checked)) => {
+                Ok(json!(self.start(checked, &service, probation).await?))
+            }
+            (Ok(Request::Remove { service }), Some(_)) => Ok(json!(self.service(&service).remove().await?)),
+            _ => bail!("weave has another version there than here. Install the same on both."),
+        }
+    }
+
+    fn service<'a>(&'a self, name: &'a str) -> LocalService<'a> {
+        LocalService {
+            project: self.project,
+            name,
+        }
+    }
+
+    async fn check(&mut self, deployment: Deployment) -> Result<HostPlan, Failure> {
+        let state = DeployedState::read(self.project)?;
+        let directory = match state.known_directory(self.project) {
+            Some(directory) => directory,
+            None => home_directory()?.join(self.project),
+        };
+
+        let files = FileChanges::new(&directory, &deployment.upload, &state.manifest)?;
+        if let Some(path) = files.kept.intersection(&deployment.upload.definitions).next() {
+            bail!(
+                "{} differs from yours, and no deployment has written it. Move it away on that host.",
+                directory.join(path).display()
+            );
+        }
+
+        let temporary = tempfile::tempdir().map_err(Failure::error)?;
+        let stage = temporary.path().canonicalize().map_err(Failure::error)?;
+        files.preview(&stage).map_err(cannot_change(&stage))?;
+        enter(&stage)?;
+
+        let preview = Preview {
+            stage: &stage,
+            directory: &directory,
+        };
+        let (checked, plan) = preview
+            .check(deployment, files, &state, self.env)
+            .await
+            .map_err(|failure| Failure::error(preview.with_real_paths(&failure.text)))?;
+
+        self.checked = Some(checked);
+        Ok(plan)
+    }
+
+    async fn install(&self, checked: &CheckedDeployment) -> Outcome {
+        let mut state = DeployedState::read(self.project)?;
+
+        state.directory = Some(checked.directory.clone());
+        state.manifest = checked.files.interim_manifest(&state.manifest);
+        state.write(self.project)?;
+
+        checked.files.apply()?;
+        enter(&checked.directory)?;
+        let done = setup(&checked.selection, checked.request.clone(), self.env).await?;
+
+        state.manifest = checked.files.manifest();
+        state.compose = done.compose;
+        state.write(self.project)
+    }
+
+    async fn start(
+        &self,
+        checked: &CheckedDeployment,
+        name: &str,
+        probation: Duration,
+    ) -> Result<StartedService, Failure> {
+        let mut state = DeployedState::read(self.project)?;
+        let (Some(service), Some(inputs)) = (checked.project.services.get(name), checked.inputs.get(name))
+        else {
+            bail!("The service {} doesn't run on this host.", quoted(name));
+        };
+
+        let mut command = state.compose.clone();
+        command.extend(["up", "--detach", "--no-deps"].map(str::to_owned));
+        if service.build.is_some() {
+            command.push("--build".to_owned());
+        }
+        if state
+            .services
+            .get(name)
+            .is_some_and(|old| inputs.has_other_files_than(old))
+        {
+            command.push("--force-recreate".to_owned());
+        }
+        command.push(name.to_owned());
+
+        let goal = if checked.project.awaits_completion_of(name) {
+            Goal::Completed
+        } else {
+            Goal::Ready
+        };
+        let started = self.service(name).start(&command, goal, probation).await?;
+
+        state.services.insert(name.to_owned(), inputs.clone());
+        state.write(self.project)?;
+
+        Ok(started)
+    }
+}
+
+/// Temporary directory that looks like the project's after a deployment.
+struct Preview<'a> {
+    stage: &'a Path,
+    /// The project's real directory.
+    directory: &'a Path,
+}
+
+impl Preview<'_> {
+    fn with_real_paths(&self, text: &str) -> String {
+        text.replace(&*self.stage.to_string_lossy(), &self.directory.to_string_lossy())
+    }
+
+    /// Returns a path from the project's directory; `None` if it leads elsewhere.
+    fn relative(&self, path: &str) -> Option<PathBuf> {
+        Path::new(path).strip_prefix(self.stage).ok().map(Path::to_owned)
+    }
+
+    async fn check(
+        &self,
+        deployment: Deployment,
+        mut files: FileChanges,
+        state: &DeployedState,
+        env: &Env,
+    ) -> Result<(CheckedDeployment, HostPlan), Failure> {
+        let Deployment {
+            selection, upload, ..
+        } = &deployment;
+
+        let mut variables = selection.env_files.clone();
+        if variables.is_empty() {
+            variables.push(".env".into());
+        }
+        self.check_present(variables, &deployment)?;
+
+        let request = SetupRequest {
+            choice: None,
+            host: Some(deployment.host.clone()),
+            new_volumes: deployment.new_volumes.clone(),
+        };
+        let inspection = Inspection::new(selection, request.clone(), env).await?;
+        if !inspection.networks.preparations.is_empty() {
+            bail!(
+                "An external network is not on weave. Run this there, as root:\n  {}",
+                join(&inspection.networks.preparations, "\n  ")
+            );
+        }
+
+        let placed = inspection.read_placed().await?;
+        if upload.untracked.is_none() {
+            self.leave_out_data(&inspection, &mut files, &state.manifest);
+        }
+
+        let mut inputs = BTreeMap::new();
+        let profiles = selection.variable("COMPOSE_PROFILES").unwrap_or_default();
+        for name in &inspection.placement.here {
+            self.check_present(self.needed_files(&placed, name, upload), &deployment)?;
+
+            // The others are for `run`.
+            if !placed
+                .services
+                .get(name)
+                .is_some_and(|service| service.is_active(&profiles))
+            {
+                continue;
+            }
+
+            let mounted = placed
+                .mounted_paths(name)
+                .filter_map(|mount| self.relative(mount.path));
+            let service_inputs = ServiceInputs {
+                settings: checksum(&self.with_real_paths(&placed.document["services"][name].to_string())),
+                mounted_files: files.hashes_below(&mounted.collect()),
+            };
+            inputs.insert(name.clone(), service_inputs);
+        }
+
+        let plan = self.plan(&inspection, &files, &inputs, state).await?;
+        let checked = CheckedDeployment {
+            directory: self.directory.to_owned(),
+            selection: deployment.selection,
+            request,
+            files,
+            project: inspection.project,
+            inputs,
+        };
+
+        Ok((checked, plan))
+    }
+
+    /// Returns what a service mounts from the project, apart from directories that it may fill itself.
+    fn needed_files(&self, project: &Project, service: &str, upload: &Upload) -> Vec<PathBuf> {
+        let mut needed = Vec::new();
+
+        for mount in project.mounted_paths(service) {
+            let Some(path) = self.relative(mount.path) else {
+                continue;
+            };
+
+            // Git lists a directory with a final slash.
+            let untracked = upload.untracked.as_ref().and_then(|all| all.get(&path));
+            let is_file = untracked.is_some_and(|listed| !listed.to_string_lossy().ends_with('/'));
+            if is_file || !mount.is_writable {
+                needed.push(path);
+            }
+        }
+
+        needed
+    }
+
+    /// Fails if the host lacks one of these files, which the deploying machine has but doesn't copy.
+    fn check_present(&self, paths: Vec<PathBuf>, deployment: &Deployment) -> Outcome {
+        for path in paths {
+            if sync::is_untracked(&deployment.upload, &path) && !self.stage.join(&path).exists() {
+                bail!(
+                    "The host lacks {}, which Git doesn't track. Put it at {} there, or add it to Git.",
+                    quoted(&path.to_string_lossy()),
+                    quoted(&self.directory.join(&path).to_string_lossy())
+                );
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Without Git, a writable directory may hold the data of a local run. That must not mix with a host's data, or spread to
+    /// the hosts of other services.
+    fn leave_out_data(&self, inspection: &Inspection, files: &mut FileChanges, manifest: &Manifest) {
+        let project = &inspection.project;
+        let local_mounts = inspection
+            .placement
+            .here
+            .iter()
+            .flat_map(|name| project.mounted_paths(name));
+        let used_here: BTreeSet<&str> = local_mounts.map(|mount| mount.path).collect();
+
+        for mount in project
+            .services
+            .keys()
+            .flat_map(|name| project.mounted_paths(name))
+        {
+            let Some(path) = self.relative(mount.path) else {
+                continue;
+            };
+
+            if !mount.is_writable || path.as_os_str().is_empty() {
+                continue;
+            }
+            files.preserve(&path);
+
+            let is_wanted =
+                used_here.contains(mount.path) && !sync::has_own_files(self.directory, &path, manifest);
+            if Path::new(mount.path).is_dir() && !is_wanted {
+                files.leave_out(&path);
+            }
+        }
+    }
+
+    async fn plan(
+        &self,
+        inspection: &Inspection,
+        files: &FileChanges,
+        inputs: &BTreeMap<String, ServiceInputs>,
+        state: &DeployedState,
+    ) -> Result<HostPlan, Failure> {
+        let Inspection {
+            project, placement, ..
+        } = inspection;
+        let mut plan = HostPlan {
+            directory: self.directory.to_owned(),
+            changed_files: files.count(),
+            warnings: inspection
+                .warnings()
+                .iter()
+                .map(|text| self.with_real_paths(text))
+                .collect(),
+            ..HostPlan::default()
+        };
+
+        for path in &files.kept {
+            let path = quoted(&path.to_string_lossy());
+            plan.warnings
+                .push(format!("The host keeps its own version of {path}."));
+        }
+
+        let containers = engine::containers(&project.name).await?;
+        for container in &containers {
+            let name = &container.service;
+
+            if container.state.is_running() {
+                let addresses = plan.addresses.entry(name.clone()).or_default();
+                addresses.extend(services::addresses(std::slice::from_ref(container)));
+            }
+
+            if !placement.here.contains(name) {
+                // A service that the project no longer has may hold the ports of its successor.
+                let can_overlap = !placement.stateful.contains(name)
+                    && project
+                        .services
+                        .get(name)
+                        .is_some_and(|service| !service.has_static_address());
+                let departure = if can_overlap {
+                    Departure::Last
+                } else {
+                    Departure::First
+                };
+                plan.leaving.insert(name.clone(), departure);
+            }
+        }
+
+        for (name, new) in inputs {
+            let change = if containers.iter().all(|container| container.service != *name) {
+                ServiceChange::Create
+            } else if state
+                .services
+                .get(name)
+                .is_some_and(|old| old.settings == new.settings && !new.has_other_files_than(old))
+            {
+                ServiceChange::Keep
+            } else {
+                ServiceChange::Update
+            };
+            plan.services.insert(name.clone(), change);
+        }
+
+        for (name, service) in &project.services {
+            let relations = Relations {
+                depends_on: service.depends_on.keys().cloned().collect(),
+                networks: service.networks.keys().cloned().collect(),
+            };
+            plan.relations.insert(name.clone(), relations);
+        }
+
+        Ok(plan)
+    }
+}
+
+fn home_directory() -> Result<PathBuf, Failure> {
+    let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
+
+    home.ok_or_else(|| failure!("Your user has no home directory there, in which the project could be."))
+}
+
+fn enter(directory: &Path) -> Outcome {
+    std::env::set_current_dir(directory).map_err(cannot_change(directory))
+}

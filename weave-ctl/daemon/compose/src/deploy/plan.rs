@@ -1,0 +1,242 @@
+//! Orders the steps of a deployment, and describes them. No I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::protocol::{Departure, HostPlan, Relations, ServiceChange};
+use crate::Services;
+use crate::project::join;
+
+/// Change of one service on one host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Step {
+    pub action: Action,
+    pub service: String,
+    /// Position in the list of hosts.
+    pub host: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    Start,
+    Remove,
+}
+
+/// Returns all steps. A service starts after those that it depends on, and on one host at a time.
+pub(super) fn steps(plans: &[HostPlan]) -> Vec<Step> {
+    let mut steps = removals(plans, Departure::First);
+
+    for service in start_order(&relations(plans)) {
+        for (host, plan) in plans.iter().enumerate() {
+            if plan.services.contains_key(&service) {
+                steps.push(Step {
+                    action: Action::Start,
+                    service: service.clone(),
+                    host,
+                });
+            }
+        }
+    }
+
+    steps.extend(removals(plans, Departure::Last));
+    steps
+}
+
+fn removals(plans: &[HostPlan], time: Departure) -> Vec<Step> {
+    let mut steps = Vec::new();
+
+    for (host, plan) in plans.iter().enumerate() {
+        for (service, _) in plan.leaving.iter().filter(|(_, departure)| **departure == time) {
+            steps.push(Step {
+                action: Action::Remove,
+                service: service.clone(),
+                host,
+            });
+        }
+    }
+
+    steps
+}
+
+fn relations(plans: &[HostPlan]) -> BTreeMap<String, Relations> {
+    plans.iter().flat_map(|plan| plan.relations.clone()).collect()
+}
+
+/// Sorts services so that each follows its dependencies. Compose has refused any cycle.
+fn start_order(relations: &BTreeMap<String, Relations>) -> Vec<String> {
+    let mut waiting = relations.clone();
+    let mut order = Vec::new();
+
+    while !waiting.is_empty() {
+        let ready = waiting.iter().find(|(_, service)| {
+            service
+                .depends_on
+                .iter()
+                .all(|other| !waiting.contains_key(other))
+        });
+        let next = ready.or(waiting.first_key_value()).map(|(name, _)| name.clone());
+
+        if let Some(name) = next {
+            waiting.remove(&name);
+            order.push(name);
+        }
+    }
+
+    order
+}
+
+/// Returns the line that tells the user what will change on a host.
+pub(super) fn describe(plan: &HostPlan) -> String {
+    let mut parts = Vec::new();
+
+    match plan.changed_files {
+        0 => {}
+        1 => parts.push(format!("change 1 file in {}", plan.directory.display())),
+        count => parts.push(format!("change {count} files in {}", plan.directory.display())),
+    }
+
+    for (verb, kind) in [
+        ("create", ServiceChange::Create),
+        ("update", ServiceChange::Update),
+        ("keep", ServiceChange::Keep),
+    ] {
+        let services = plan.services.iter().filter(|(_, change)| **change == kind);
+        let names = join(services.map(|(name, _)| name), ", ");
+
+        if !names.is_empty() {
+            parts.push(format!("{verb} {names}"));
+        }
+    }
+
+    if !plan.leaving.is_empty() {
+        parts.push(format!("remove {}", join(plan.leaving.keys(), ", ")));
+    }
+
+    if parts.is_empty() {
+        return "no services".to_owned();
+    }
+
+    parts.join("; ")
+}
+
+/// What the steps of a deployment have done so far.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// Services that have got new containers, in that order.
+    pub started: Vec<String>,
+    /// New addresses of each service, on all hosts.
+    pub addresses: BTreeMap<String, BTreeSet<String>>,
+}
+
+/// Service that has lost an address, and those that may still use it.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct StaleClients {
+    pub server: String,
+    pub clients: Services,
+}
+
+/// Finds the services that share a network with one that has lost an address, and have run since before that.
+pub(super) fn stale_clients(plans: &[HostPlan], progress: &Progress) -> Vec<StaleClients> {
+    let relations = relations(plans);
+    let mut found = Vec::new();
+
+    for (server, addresses) in &progress.addresses {
+        let mut former = plans
+            .iter()
+            .filter_map(|plan| plan.addresses.get(server))
+            .flatten();
+        if addresses.is_empty() || former.all(|address| addresses.contains(address)) {
+            continue;
+        }
+
+        let Some(own) = relations.get(server) else {
+            continue;
+        };
+        let later: Vec<&String> = progress
+            .started
+            .iter()
+            .skip_while(|name| *name != server)
+            .collect();
+
+        let mut clients = Services::new();
+        for (name, other) in &relations {
+            let is_running = progress.addresses.get(name).is_some_and(|all| !all.is_empty());
+            let is_dependency = own.depends_on.contains(name);
+            let is_neighbour = name != server && !other.networks.is_disjoint(&own.networks);
+
+            if is_running && is_neighbour && !is_dependency && !later.contains(&name) {
+                clients.insert(name.clone());
+            }
+        }
+
+        if !clients.is_empty() {
+            let server = server.clone();
+            found.push(StaleClients { server, clients });
+        }
+    }
+
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(text: &str) -> Services {
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
+    /// Returns the plan of a host with these services. `app` depends on `db`, and `edge` on `app`.
+    fn host(services: &str) -> HostPlan {
+        let mut plan = HostPlan::default();
+
+        for (name, depends_on) in [("app", "db"), ("db", ""), ("edge", "app")] {
+            let relations = Relations {
+                depends_on: names(depends_on),
+                networks: names("default"),
+            };
+            plan.relations.insert(name.to_owned(), relations);
+        }
+        for name in names(services) {
+            plan.services.insert(name, ServiceChange::Update);
+        }
+
+        plan
+    }
+
+    #[test]
+    fn services_start_after_their_dependencies_and_leave_when_that_is_safe() {
+        let mut plans = [host("app edge"), host("app db"), host("")];
+        plans[2].leaving = [("app".into(), Departure::Last), ("db".into(), Departure::First)].into();
+
+        let steps = steps(&plans);
+        let texts = steps
+            .iter()
+            .map(|step| format!("{:?} {}@{}", step.action, step.service, step.host));
+
+        assert_eq!(
+            texts.collect::<Vec<_>>().join(", "),
+            "Remove db@2, Start db@1, Start app@0, Start app@1, Start edge@0, Remove app@2"
+        );
+    }
+
+    #[test]
+    fn only_clients_that_outlive_an_address_are_named() {
+        let mut plans = [host("app db edge")];
+        plans[0].addresses.insert("app".into(), names("old"));
+
+        let mut progress = Progress {
+            started: vec!["app".into()],
+            addresses: ["app", "db", "edge"]
+                .map(|name| (name.into(), names("new")))
+                .into(),
+        };
+        let expected = StaleClients {
+            server: "app".into(),
+            clients: names("edge"),
+        };
+        assert_eq!(stale_clients(&plans, &progress), [expected]);
+
+        progress.started.push("edge".into());
+        assert_eq!(stale_clients(&plans, &progress), []);
+    }
+}

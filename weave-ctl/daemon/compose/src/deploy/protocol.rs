@@ -1,0 +1,113 @@
+//! Messages between `weave compose up` and the agent on a host. Each is one line of JSON, and each request gets one response.
+//!
+//! The client also sends an empty line every [`HEARTBEAT_INTERVAL`], so an agent notices a dead connection and releases its lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Selection, Services};
+
+/// Version of these messages. Both ends must have the same.
+pub(super) const VERSION: u32 = 1;
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Start of a response's line. A login script may print other lines before it.
+pub(super) const RESPONSE_PREFIX: &str = "weave-agent: ";
+
+/// Step of a deployment. Only the last three change anything.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Waits until no other command works on the project. The response is `()`.
+    Lock { version: u32 },
+    /// Tries the project in a temporary directory. The response is a [`HostPlan`].
+    Check(Box<Deployment>),
+    /// Copies the files, and does what `weave compose setup` does. The response is `()`.
+    Install,
+    /// Brings a service up to date, and waits until it is ready. A new container must then last for `probation`. The response is
+    /// a [`StartedService`].
+    Start { service: String, probation: Duration },
+    /// Removes the containers of a service. The response is `()`.
+    Remove { service: String },
+}
+
+/// Result of a request, or the message for the user.
+pub(super) type Response<T> = Result<T, String>;
+
+/// What one host is to run.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Deployment {
+    /// The host's line in `x-weave.hosts`.
+    pub host: String,
+    /// Options that select the project from its directory.
+    pub selection: Selection,
+    pub new_volumes: Services,
+    pub upload: Upload,
+}
+
+/// Files of a project, by their paths from its directory.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Upload {
+    pub files: BTreeMap<PathBuf, UploadedFile>,
+    /// Files that say what runs where. A host must not keep its own version of these.
+    pub definitions: BTreeSet<PathBuf>,
+    /// Files and directories that Git does not track; `None` outside a repository.
+    pub untracked: Option<BTreeSet<PathBuf>>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct UploadedFile {
+    /// Permission bits.
+    pub mode: u32,
+    /// Content in Base64.
+    pub content: String,
+}
+
+/// What a deployment will change on one host.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct HostPlan {
+    pub directory: PathBuf,
+    /// Number of files that will be written or deleted.
+    pub changed_files: usize,
+    /// Services that will run on the host.
+    pub services: BTreeMap<String, ServiceChange>,
+    /// Services that have containers, but no longer belong on the host.
+    pub leaving: BTreeMap<String, Departure>,
+    /// Present addresses of each service's containers.
+    pub addresses: BTreeMap<String, BTreeSet<String>>,
+    /// All services of the project, wherever they run.
+    pub relations: BTreeMap<String, Relations>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum ServiceChange {
+    Create,
+    Update,
+    /// Compose still recreates the service if its image has changed.
+    Keep,
+}
+
+/// Time at which a service leaves a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Departure {
+    /// Before anything starts, because the service has data or a static address.
+    First,
+    /// After everything has started, so that clients always find a replica.
+    Last,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Relations {
+    pub depends_on: Services,
+    /// Keys of the service's networks.
+    pub networks: BTreeSet<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct StartedService {
+    /// Whether any of its containers is new, or was not running.
+    pub is_fresh: bool,
+    pub addresses: BTreeSet<String>,
+}

@@ -1,0 +1,160 @@
+//! Starts and removes the containers of one service on this host.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+
+use super::protocol::StartedService;
+use crate::engine::{self, ContainerState, ServiceContainer};
+use crate::{Failure, Outcome};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which a container without a health check must have run, in seconds. Most wrong settings end it sooner.
+const MIN_UPTIME: f64 = 1.0;
+
+/// Service on this host.
+pub(super) struct LocalService<'a> {
+    pub project: &'a str,
+    pub name: &'a str,
+}
+
+/// State in which the services that depend on a service expect it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Goal {
+    /// Running, and healthy if it has a health check.
+    Ready,
+    /// Ended with status 0, like a migration.
+    Completed,
+}
+
+impl LocalService<'_> {
+    /// Runs a command of Compose that starts the service, and waits for the goal. New containers are then watched for `probation`.
+    pub async fn start(
+        &self,
+        command: &[String],
+        goal: Goal,
+        probation: Duration,
+    ) -> Result<StartedService, Failure> {
+        let mut before = self.containers().await?;
+        before.retain(|container| container.state.is_running());
+
+        run(command).await?;
+
+        let containers = self.wait_for(goal).await?;
+        let is_fresh = containers
+            .iter()
+            .any(|new| before.iter().all(|old| old.id != new.id));
+
+        if is_fresh && goal == Goal::Ready {
+            tokio::time::sleep(probation).await;
+            self.check_no_restart(&containers, &self.wait_for(goal).await?)?;
+        }
+
+        Ok(StartedService {
+            is_fresh,
+            addresses: addresses(&containers),
+        })
+    }
+
+    async fn wait_for(&self, goal: Goal) -> Result<Vec<ServiceContainer>, Failure> {
+        loop {
+            let containers = self.containers().await?;
+
+            let mut is_done = true;
+            for container in &containers {
+                is_done &= self.has_reached(container, goal)?;
+            }
+            if is_done {
+                return Ok(containers);
+            }
+
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn check_no_restart(&self, earlier: &[ServiceContainer], later: &[ServiceContainer]) -> Outcome {
+        for container in later {
+            if earlier
+                .iter()
+                .any(|old| old.id == container.id && old.restarts != container.restarts)
+            {
+                return Err(self.failure(container, "keeps restarting"));
+            }
+        }
+
+        Ok(())
+    }
+
+    fn failure(&self, container: &ServiceContainer, problem: &str) -> Failure {
+        failure!(
+            "{} {problem}. See 'weave compose logs {}'.",
+            container.name,
+            self.name
+        )
+    }
+
+    /// Fails if the container will not reach the goal.
+    fn has_reached(&self, container: &ServiceContainer, goal: Goal) -> Result<bool, Failure> {
+        let problem = match container.state {
+            ContainerState::Exited(0) => return Ok(true),
+            ContainerState::Starting => return Ok(false),
+            ContainerState::Healthy => return Ok(goal == Goal::Ready),
+            ContainerState::Running => return Ok(goal == Goal::Ready && container.uptime >= MIN_UPTIME),
+            ContainerState::Exited(status) => format!("has exited with status {status}"),
+            ContainerState::Unhealthy => "is unhealthy".to_owned(),
+            ContainerState::Restarting => "keeps restarting".to_owned(),
+            ContainerState::Idle => "is not running".to_owned(),
+        };
+
+        Err(self.failure(container, &problem))
+    }
+
+    /// Compose may no longer know the service, so this uses Docker. Volumes stay.
+    pub async fn remove(&self) -> Outcome {
+        for container in self.containers().await? {
+            for verb in ["stop", "rm"] {
+                run(&["docker", verb, &container.name].map(str::to_owned)).await?;
+            }
+        }
+
+        Ok(())
+    }
+
+    async fn containers(&self) -> Result<Vec<ServiceContainer>, Failure> {
+        let mut containers = engine::containers(self.project).await?;
+        containers.retain(|container| container.service == self.name);
+
+        Ok(containers)
+    }
+}
+
+pub(super) fn addresses(containers: &[ServiceContainer]) -> BTreeSet<String> {
+    containers
+        .iter()
+        .flat_map(|container| container.addresses.clone())
+        .collect()
+}
+
+/// Runs a program with all its output on standard error, because standard output carries the responses.
+async fn run(words: &[String]) -> Outcome {
+    let Some((program, arguments)) = words.split_first() else {
+        return Ok(());
+    };
+
+    let status = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(io::stderr())
+        .status()
+        .await
+        .map_err(|error| failure!("Cannot run {program}: {error}"))?;
+
+    if !status.success() {
+        bail!("'{}' has failed.", words.join(" "));
+    }
+
+    Ok(())
+}

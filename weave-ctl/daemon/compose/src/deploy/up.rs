@@ -1,0 +1,187 @@
+//! `weave compose up`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use weave_client::output::{note, out};
+
+use super::checkout::Checkout;
+use super::connection::Connection;
+use super::plan::{self, Action, Progress, Step};
+use super::protocol::{Deployment, HostPlan, Request, StartedService, VERSION};
+use crate::project::join;
+use crate::{Failure, Outcome, Selection, Services};
+
+/// Time between two replicas of a service, in which the first proves itself, and clients learn that it is back.
+const REPLICA_PAUSE: Duration = Duration::from_secs(5);
+
+/// Checks all hosts of a project, copies it to them, and starts its services. With `is_dry_run`, only shows what would change.
+///
+/// `new_volumes` are the services that may move or get a replica, although their volumes don't follow.
+///
+/// # Errors
+/// The first failure, with what has changed until then. Another call finishes the job.
+pub fn up(selection: &Selection, new_volumes: &Services, is_dry_run: bool) -> Outcome {
+    let checkout = Checkout::find(selection)?;
+
+    let (connections, plans) = check(&checkout, new_volumes)
+        .map_err(|failure| failure!("{}\nNothing has changed.", failure.text))?;
+
+    for (connection, plan) in connections.iter().zip(&plans) {
+        out(&format!("{}: {}\n", connection.host, plan::describe(plan)));
+    }
+    if is_dry_run {
+        return Ok(());
+    }
+
+    let mut rollout = Rollout {
+        connections,
+        installed: BTreeSet::new(),
+        progress: Progress::default(),
+        changes: Vec::new(),
+    };
+    if let Err(failure) = rollout.run(&plans) {
+        bail!(
+            "{}\nDone so far: {}.\nRepeat this command to finish the deployment.",
+            failure.text,
+            rollout.summary()
+        );
+    }
+
+    for stale in plan::stale_clients(&plans, &rollout.progress) {
+        note(&format!(
+            "NOTE: {} has another address now. Restart the clients that look a name up only once, as nginx does:\n  \
+             weave compose restart {}",
+            stale.server,
+            join(&stale.clients, " ")
+        ));
+    }
+
+    out(&format!("{} is up.\n", checkout.name));
+    Ok(())
+}
+
+/// Locks the project on all hosts, and has each of them try it.
+fn check(checkout: &Checkout, new_volumes: &Services) -> Result<(Vec<Connection>, Vec<HostPlan>), Failure> {
+    let selection = checkout.remote_selection()?;
+    let upload = checkout.upload()?;
+
+    // All deployments lock the hosts in the same order, so two never wait for each other.
+    let mut connections = Vec::new();
+    for host in checkout.hosts.0.keys() {
+        note(&format!("Connecting to {host}"));
+
+        let mut connection = Connection::open(host, &checkout.name)?;
+        connection.call::<()>(&Request::Lock { version: VERSION })?;
+        connections.push(connection);
+    }
+
+    let mut plans = Vec::new();
+    for connection in &mut connections {
+        let deployment = Deployment {
+            host: connection.host.clone(),
+            selection: selection.clone(),
+            new_volumes: new_volumes.clone(),
+            upload: upload.clone(),
+        };
+        let plan: HostPlan = connection.call(&Request::Check(Box::new(deployment)))?;
+
+        for warning in &plan.warnings {
+            note(&format!("WARNING: {}: {warning}", connection.host));
+        }
+        plans.push(plan);
+    }
+
+    Ok((connections, plans))
+}
+
+/// The part of a deployment that changes the hosts.
+struct Rollout {
+    connections: Vec<Connection>,
+    /// Positions of the hosts that have the new files.
+    installed: BTreeSet<usize>,
+    progress: Progress,
+    /// Descriptions of the finished changes.
+    changes: Vec<String>,
+}
+
+impl Rollout {
+    fn run(&mut self, plans: &[HostPlan]) -> Outcome {
+        let steps = plan::steps(plans);
+
+        for (position, step) in steps.iter().enumerate() {
+            // Running containers see new files at once, so a host gets them as late as possible.
+            self.install(step.host, &plans[step.host])?;
+
+            let mut later = steps.iter().skip(position + 1);
+            let interrupts_replica = later.any(|next| {
+                next.service == step.service && plans[next.host].addresses.contains_key(&next.service)
+            });
+            self.take(
+                step,
+                if interrupts_replica {
+                    REPLICA_PAUSE
+                } else {
+                    Duration::ZERO
+                },
+            )?;
+        }
+
+        for (host, plan) in plans.iter().enumerate() {
+            self.install(host, plan)?;
+        }
+
+        Ok(())
+    }
+
+    /// Copies the project to a host, unless that is done.
+    fn install(&mut self, host: usize, plan: &HostPlan) -> Outcome {
+        if !self.installed.insert(host) {
+            return Ok(());
+        }
+
+        let connection = &mut self.connections[host];
+        connection.call::<()>(&Request::Install)?;
+
+        if plan.changed_files > 0 {
+            self.changes.push(format!("copied files to {}", connection.host));
+        }
+
+        Ok(())
+    }
+
+    fn take(&mut self, step: &Step, probation: Duration) -> Outcome {
+        let connection = &mut self.connections[step.host];
+        let service = step.service.clone();
+        let place = format!("{service} on {}", connection.host);
+
+        if step.action == Action::Remove {
+            note(&format!("Removing {place}"));
+            connection.call::<()>(&Request::Remove { service })?;
+
+            self.changes.push(format!("removed {place}"));
+            return Ok(());
+        }
+
+        note(&format!("Starting {place}"));
+        let started: StartedService = connection.call(&Request::Start { service, probation })?;
+
+        let addresses = self.progress.addresses.entry(step.service.clone()).or_default();
+        addresses.extend(started.addresses);
+
+        if started.is_fresh {
+            self.progress.started.push(step.service.clone());
+            self.changes.push(format!("started {place}"));
+        }
+
+        Ok(())
+    }
+
+    fn summary(&self) -> String {
+        if self.changes.is_empty() {
+            return "nothing before this step".to_owned();
+        }
+
+        self.changes.join(", ")
+    }
+}
