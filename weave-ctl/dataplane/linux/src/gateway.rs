@@ -365,16 +365,30 @@ impl Table<'_> {
             ("inbound", self.inbound()),
             ("translated", "ct status dnat return\ndrop".to_owned()),
             // Network policy knows containers by their addresses, which nobody outside may borrow. The senders behind the gateway
-            // of a named network have been checked at their ports. It also knows their addresses on Docker's bridges.
+            // of a named network have been checked at their ports.
             (
                 "not_container",
+                format!("iifgroup {gateways:#x} return\n{}", all("saddr", "drop")),
+            ),
+            // Policy also knows their addresses on Docker's bridges. Linux 5.10 finds a source's interface only before routing.
+            (
+                "docker_sources",
                 format!(
-                    "iifgroup {gateways:#x} return
+                    "iifname {{ \"lo\", \"{weave}\" }} return
+                     iifgroup {gateways:#x} return
                      iifname != \"{gwbridge}\" fib saddr oifname \"{gwbridge}\" drop
                      iifname \"docker0\" fib saddr . iif oif missing drop
-                     iifname \"br-*\" fib saddr . iif oif missing drop
-                     {}",
-                    all("saddr", "drop")
+                     iifname \"br-*\" fib saddr . iif oif missing drop"
+                ),
+            ),
+            // This runs after the translation of the destination. That of a relayed service is then an address of this host.
+            (
+                "before_routing",
+                format!(
+                    "type filter hook prerouting priority -90; policy accept;
+                     ct direction reply accept
+                     ct status dnat fib daddr type local goto docker_sources
+                     iifname != \"{weave}\" fib daddr oifname \"{weave}\" goto docker_sources"
                 ),
             ),
             (
