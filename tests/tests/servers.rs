@@ -74,6 +74,9 @@ fn run(lab: &Lab, suite: &'static str) -> Result<()> {
 
     in_parallel(&cluster.machines, |machine| machine.sh("dpkg -i weave_*.deb"))?;
     let mut compose = Page::read("docs/guides/compose.md")?;
+    // These need a fourth machine, and a certificate authority.
+    compose.take("4. Connect to the database")?;
+    compose.take("5. Turn on HTTPS")?;
     // The application has to live through the second day.
     compose.take("Remove the application")?;
     cluster.step("Compose guide", &compose);
@@ -159,7 +162,12 @@ impl Machines for Cluster<'_> {
         self.machines.iter().map(|machine| machine.name).collect()
     }
 
+    fn has_laptop(&self) -> bool {
+        true
+    }
+
     fn command(&self, name: &str, program: &str) -> Result<Command> {
+        let name = if name == "laptop" { "host3" } else { name };
         let machine = self.machines.iter().find(|machine| machine.name == name);
         machine
             .with_context(|| format!("the test has no host {name}"))?

@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
+use weave_client::shell;
 use weave_compose::{Choice, Selection, Services, Setup, SetupRequest, deploy, setup, undo};
 
-use crate::{Env, Outcome, note, out, shell};
+use crate::{Env, Outcome, note, out};
 
 /// Run a Docker Compose project on several hosts
 #[derive(Debug, clap::Args)]
@@ -61,6 +62,10 @@ struct UpArgs {
     build: bool,
     #[arg(long, hide = true)]
     wait: bool,
+    #[arg(long, hide = true)]
+    remove_orphans: bool,
+    #[arg(hide = true)]
+    services: Vec<String>,
     #[command(flatten)]
     volumes: VolumeArgs,
     #[command(flatten)]
@@ -160,6 +165,12 @@ impl ProjectArgs {
 pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
     match args.action {
         Action::Up(after) => {
+            if !after.services.is_empty() {
+                return Err(crate::usage::error(
+                    "'weave compose up' takes no services: it deploys the whole project, and recreates only what has changed",
+                ));
+            }
+
             let new_volumes = after.volumes.new_volumes.into_iter().collect();
             deploy::up(
                 &args.project.followed_by(after.project),
@@ -207,7 +218,7 @@ fn list(names: &Services) -> String {
 }
 
 fn describe(done: &Setup) -> String {
-    let compose = Vec::from_iter(done.compose.iter().map(|word| shell::quote(word))).join(" ");
+    let compose = Vec::from_iter(done.compose.iter().map(|word| shell::quote_argument(word))).join(" ");
     let mut text = match &done.file {
         Some(file) if done.is_env_file => format!(
             "Wrote a line in {}, which is the same on all hosts. Run Compose in the project's directory, not below it.\n",

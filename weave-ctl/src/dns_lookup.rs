@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 use weave_api_types::{Dns, Report};
+use weave_client::shell;
 use weave_operations::dns_lookup::{lookup, reachable};
 use weave_types::hostname::strip_domain;
 
 use crate::client::DISABLED;
-use crate::shell;
 use crate::terminal::Format;
 use crate::{Env, Failure, Ignored, Outcome, note};
 

@@ -1,7 +1,7 @@
 //! `weave expose` and `weave hide` (cli.md 4.10).
 
 use weave_operations::address::{self, Requested, Wanted};
-use weave_operations::expose::{self, Access};
+use weave_operations::expose::{self, Access, Naming};
 
 use crate::{Env, Failure, Outcome, out};
 
@@ -9,11 +9,11 @@ use crate::{Env, Failure, Outcome, out};
 #[derive(Debug, clap::Args)]
 #[command(
     disable_help_flag = true,
-    override_usage = "weave expose [ADDR ...] [--network NAME] [-h FQDN] [--without-masquerade | --for-services]",
+    override_usage = "weave expose [ADDR ...] [--network NAME] [-h FQDN] [--with-dns] [--without-masquerade | --for-services]",
     after_help = "Traffic between containers and other networks can then be routed through this host, which masquerades \
     it behind its own address. Forwarding must be enabled: sysctl net.ipv4.ip_forward=1. Every machine with a route \
     to this host then reaches every port of the subnet's containers; 'weave service export' opens a single port.\n\n\
-    Examples:\n  weave expose\n  weave expose net:10.40.1.0/24 -h host1.weave.local\n  \
+    Examples:\n  weave expose\n  weave expose --with-dns --network shop_back\n  weave expose net:10.40.1.0/24 -h host1.weave.local\n  \
     weave expose 10.3.0.1/24 --without-masquerade"
 )]
 pub(crate) struct ExposeArgs {
@@ -26,6 +26,9 @@ pub(crate) struct ExposeArgs {
     /// Name for the addresses in WeaveDNS
     #[arg(short = 'h', value_name = "FQDN")]
     name: Option<String>,
+    /// Let this host's programs resolve the names of containers, through systemd-resolved
+    #[arg(long, conflicts_with = "for_services")]
+    with_dns: bool,
     /// Do not translate the source addresses of traffic between the network and other networks
     #[arg(long)]
     without_masquerade: bool,
@@ -72,7 +75,12 @@ pub(super) async fn expose(args: ExposeArgs, env: &Env) -> Outcome {
     } else {
         Access::Masqueraded
     };
-    let exposed = expose::expose(&wanted, access, args.name.as_deref(), env).await?;
+    let naming = Naming {
+        name: args.name.as_deref(),
+        with_dns: args.with_dns,
+    };
+
+    let exposed = expose::expose(&wanted, access, naming, env).await?;
     out(&address::line(&exposed));
     Ok(())
 }

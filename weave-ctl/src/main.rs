@@ -34,7 +34,6 @@ mod remote_docker;
 mod reset;
 mod run;
 mod service;
-mod shell;
 mod stop;
 mod targets;
 mod terminal;

@@ -4,7 +4,9 @@ use weave_client::env::proxy_addresses;
 
 use serde_json::json;
 
-use super::{Env, Failure, Outcome, note, shell};
+use weave_client::shell;
+
+use super::{Env, Failure, Outcome, note};
 use crate::terminal::Format;
 
 /// Attach new Docker containers automatically: eval "$(weave env)"

@@ -6,7 +6,7 @@ use weave_tests::release::Release;
 
 use super::page::Page;
 use super::reader::{Machines as _, follow};
-use super::scene::{Scene, THREE_HOSTS, TWO_HOSTS};
+use super::scene::{LAPTOP, Scene, THREE_HOSTS, TWO_HOSTS};
 
 #[test]
 #[ignore = "needs root, dpkg"]
@@ -19,13 +19,33 @@ fn getting_started() {
 }
 
 #[test]
-#[ignore = "needs root, dpkg, Compose 2"]
+#[ignore = "needs root, dpkg, Compose 2, server programs"]
 fn compose_on_three_servers() {
-    Plan::mesh(3).test("guide-compose", |lab| {
-        let scene = Scene::boot(lab, &THREE_HOSTS)?;
+    Plan::mesh(4).test("guide-compose", |lab| {
+        let scene = Scene::boot(lab, &[&THREE_HOSTS[..], &[LAPTOP]].concat())?;
         scene.install_compose()?;
+        scene.install_servers()?;
+        scene.prepare("acme")?;
         scene.prepare("compose")?;
+
         follow(&scene, &Page::read("docs/guides/compose.md")?)
+    });
+}
+
+#[test]
+#[ignore = "needs root, dpkg, Compose 2, server programs"]
+fn https_for_several_projects() {
+    Plan::mesh(3).test("guide-https", |lab| {
+        let scene = Scene::boot(
+            lab,
+            &[("cloud", Place::Public), ("home", Place::Filtering), LAPTOP],
+        )?;
+        scene.install_compose()?;
+        scene.install_servers()?;
+        scene.prepare("acme")?;
+        scene.prepare("https")?;
+
+        follow(&scene, &Page::read("docs/guides/https.md")?)
     });
 }
 
@@ -93,7 +113,7 @@ fn leaving_weave_net() {
 }
 
 #[test]
-#[ignore = "needs root, dpkg, provisioning tools"]
+#[ignore = "needs root, dpkg, provisioning tools, server programs"]
 fn autoscaling_with_cloud_init() {
     Plan::mesh(2).test("guide-workers", |lab| {
         let scene = Scene::boot(lab, &[("host1", Place::Public), ("worker", Place::Filtering)])?;
@@ -105,7 +125,7 @@ fn autoscaling_with_cloud_init() {
 }
 
 #[test]
-#[ignore = "needs root, dpkg, provisioning tools"]
+#[ignore = "needs root, dpkg, provisioning tools, server programs"]
 fn a_cluster_with_ansible() {
     Plan::mesh(4).test("guide-ansible", |lab| {
         let mut servers = THREE_HOSTS.to_vec();

@@ -8,7 +8,7 @@
 //! | `<!-- exit 2 -->` | the exit status of the next command, which is otherwise 0 |
 //! | `<!-- eventually -->` | the next command is a query, and is repeated because the text says that its result takes time |
 //! | `<!-- host1# COMMAND -->` | runs unseen: an event, such as a fault, or a further check |
-//! | a block with `# NAME` in its first two lines | a file, which is saved in each host's working directory |
+//! | a block with `# NAME` in its first two lines | a file, which is saved in each host's working directory; with a `laptop`, only on the host of the previous command |
 //! | likewise with `# NAME, continued` | more lines for that file |
 
 use std::fs;

@@ -26,6 +26,11 @@ pub(crate) trait Machines {
     /// Returns their names, as in the prompts.
     fn names(&self) -> Vec<&str>;
 
+    /// Returns whether the reader deploys from one machine, and so saves a file only where the previous command has run.
+    fn has_laptop(&self) -> bool {
+        self.names().contains(&"laptop")
+    }
+
     /// Returns a command for one of them, with a temporary `HOME`.
     fn command(&self, name: &str, program: &str) -> Result<Command>;
 }
@@ -34,11 +39,16 @@ pub(crate) trait Machines {
 pub(crate) fn follow(machines: &impl Machines, page: &Page) -> Result<()> {
     let mut printed = String::new();
     let mut failures = Vec::new();
+    let mut previous_host = None;
+
     for step in &page.steps {
         let limit = if failures.is_empty() { LIMIT } else { AFTER_FAILURE };
         let result = match &step.action {
-            Action::Save(file) => save(machines, file),
-            Action::Run(command) => run(machines, command, &mut printed, limit),
+            Action::Save(file) => save(machines, file, previous_host),
+            Action::Run(command) => {
+                previous_host = Some(command.host.as_str());
+                run(machines, command, &mut printed, limit)
+            }
         };
         if let Err(error) = result {
             eprintln!("DIFFERS: {error:#}");
@@ -49,10 +59,16 @@ pub(crate) fn follow(machines: &impl Machines, page: &Page) -> Result<()> {
     Ok(())
 }
 
-fn save(machines: &impl Machines, file: &File) -> Result<()> {
+fn save(machines: &impl Machines, file: &File, previous_host: Option<&str>) -> Result<()> {
     let redirection = if file.is_continued { ">>" } else { ">" };
     let script = format!(r#"{KEEP_DIRECTORY}; printf %s "$1" {redirection}"$0""#);
-    for name in machines.names() {
+
+    let names = match previous_host {
+        Some(host) if machines.has_laptop() => vec![host],
+        _ => machines.names(),
+    };
+
+    for name in names {
         let mut shell = machines.command(name, "sh")?;
         process::run(shell.args(["-ec", &script, &file.name, &file.text]), LIMIT)?.ok()?;
     }

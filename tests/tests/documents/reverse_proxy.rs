@@ -81,29 +81,62 @@ fn replicas(scene: &Scene<'_>) -> Result<Vec<String>> {
     Ok(names)
 }
 
-fn replace_all(scene: &Scene<'_>, update: &Page, clients: &Clients) -> Result<()> {
+fn replace_by_hand(scene: &Scene<'_>, update: &Page, clients: &Clients) -> Result<()> {
     let old = replicas(scene)?;
     follow(scene, update)?;
+
+    check_replaced(scene, &old, clients)
+}
+
+fn deploy_twenty_times(scene: &Scene<'_>, _: &Page, clients: &Clients) -> Result<()> {
+    const HOSTS: &str = "x-weave: {hosts: {host1: [nginx, caddy], host2: [web], host3: [web]}}";
+
+    scene.install_servers()?;
+    let host = scene.host("host1")?;
+    host.sh(&format!(
+        "cd /root/site; echo '{HOSTS}' >weave.yaml; weave compose up"
+    ))?;
+
+    for version in 1..=20 {
+        let old = replicas(scene)?;
+        host.sh(&format!(
+            "cd /root/site; sed -i 's/start_period: .*/start_period: 6{version}s/' compose.yaml; weave compose up"
+        ))?;
+
+        check_replaced(scene, &old, clients)?;
+    }
+
+    Ok(())
+}
+
+fn check_replaced(scene: &Scene<'_>, old: &[String], clients: &Clients) -> Result<()> {
     for replica in replicas(scene)? {
         ensure!(!old.contains(&replica), "{replica} was not replaced");
         clients.wait_served_by(&replica)?;
     }
+
     Ok(())
 }
 
 #[test]
 #[ignore = "needs root, dpkg, Compose 2"]
 fn replicas_are_replaced_without_a_failed_request() {
-    replace_behind("rolling", &[NGINX, CADDY, HAPROXY]);
+    replace_behind("rolling", &[NGINX, CADDY, HAPROXY], replace_by_hand);
+}
+
+#[test]
+#[ignore = "needs root, dpkg, Compose 2, server programs"]
+fn twenty_deployments_lose_no_request() {
+    replace_behind("deployments", &[CADDY], deploy_twenty_times);
 }
 
 #[test]
 #[ignore = "needs root, dpkg, Compose 2, Traefik"]
 fn traefik_follows_replicas_on_other_hosts() {
-    replace_behind("traefik", &[TRAEFIK]);
+    replace_behind("traefik", &[TRAEFIK], replace_by_hand);
 }
 
-fn replace_behind(name: &str, proxies: &[Proxy]) {
+fn replace_behind(name: &str, proxies: &[Proxy], replace: fn(&Scene<'_>, &Page, &Clients) -> Result<()>) {
     Plan::mesh(3).test(name, |lab| {
         let mut page = Page::read("docs/guides/reverse-proxy.md")?;
         let update = page.take("Update without downtime")?;
@@ -138,7 +171,7 @@ fn replace_behind(name: &str, proxies: &[Proxy]) {
             for (proxy, port) in proxies.repeat(CLIENTS_PER_PROXY) {
                 scope.spawn(move || clients.run(host, proxy, port));
             }
-            let replaced = replace_all(&scene, &update, clients);
+            let replaced = replace(&scene, &update, clients);
             clients.is_done.store(true, Ordering::Relaxed);
             replaced
         });

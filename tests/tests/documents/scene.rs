@@ -21,6 +21,7 @@ pub(crate) type Server = (&'static str, Place);
 
 pub(crate) const TWO_HOSTS: [Server; 2] = [("host1", Place::Public), ("host2", Place::Public)];
 pub(crate) const THREE_HOSTS: [Server; 3] = [TWO_HOSTS[0], TWO_HOSTS[1], ("host3", Place::Public)];
+pub(crate) const LAPTOP: Server = ("laptop", Place::Public);
 /// Address of the internet's name server and web server.
 pub(crate) const OUTSIDE: Ipv4Addr = Ipv4Addr::new(198, 51, 1, 1);
 const SCRIPTS: &str = "tests/tests/documents/scenes";
@@ -42,10 +43,17 @@ impl Surroundings {
         for (host, (name, _)) in lab.hosts().iter().zip(servers) {
             names.push(format!("{} {name} {name}.example.com", internet.address(host)));
         }
-        let records = |name: &str| match name {
+
+        // The guides publish sites on their first host, and the last one runs `scenes/acme.sh`.
+        let addresses = lab.hosts().iter().map(|host| internet.address(host).parse());
+        let addresses: Vec<Ipv4Addr> = addresses.collect::<Result<_, _>>()?;
+        let records = move |name: &str| match name {
             "example.com" | "example.org" => vec![OUTSIDE],
+            "photos.example.com" | "shop.example.com" => addresses.first().copied().into_iter().collect(),
+            "acme-v02.api.letsencrypt.org" => addresses.last().copied().into_iter().collect(),
             _ => Vec::new(),
         };
+
         let mut httpd = Command::new("busybox");
         httpd.args(["httpd", "-f", "-h"]).arg(repository().join(SCRIPTS));
         netns::enter(&mut httpd, &internet.core())?;
@@ -120,14 +128,22 @@ impl<'a> Scene<'a> {
         self.prepare("traefik")
     }
 
-    /// Gives the hosts Ansible, cloud-init, and SSH access to each other.
-    pub(crate) fn install_provisioning_tools(&self) -> Result<()> {
+    /// Gives the hosts SSH access to each other, and the other programs of that archive.
+    pub(crate) fn install_servers(&self) -> Result<()> {
         let directory = tempfile::tempdir()?;
         let key = directory.path().join("id_ed25519");
         let mut keygen = Command::new("ssh-keygen");
         keygen.args(["-t", "ed25519", "-N", "", "-f"]).arg(&key);
         process::run(&mut keygen, LIMIT)?.ok()?;
+
         self.copy(key, "/root/.ssh")?;
+        self.copy(target_dir().join("tools/servers.tar"), "/tmp")?;
+        self.prepare("ssh")
+    }
+
+    /// Gives the hosts Ansible and cloud-init, with SSH.
+    pub(crate) fn install_provisioning_tools(&self) -> Result<()> {
+        self.install_servers()?;
         self.copy(target_dir().join("tools/provisioning.tar"), "/tmp")?;
         self.prepare("provisioning")
     }
@@ -157,6 +173,7 @@ impl Machines for Scene<'_> {
         command.envs([
             ("HOME", "/root"),
             ("LANG", "C.UTF-8"),
+            ("PAGER", "cat"),
             ("COMPOSE_PROGRESS", "plain"),
         ]);
         Ok(command)

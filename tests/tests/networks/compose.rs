@@ -249,6 +249,95 @@ fn a_placed_project_is_safe_to_copy_and_to_run_with_its_own_file() {
             "compose.yaml",
             &PLACED.replace("[web]}", "[web, db]}"),
         )?;
-        expect(two, "! weave-ctl compose setup", &["--new-volumes db"])
+        expect(two, "! weave-ctl compose setup", &["--new-volumes db"])?;
+
+        // Nor does the database leave its data under another name.
+        let renamed = PLACED
+            .replace("[db], h2: [web]", "[], h2: [db, web]")
+            .replace("db", "store");
+        write_file(one, "shop", "compose.yaml", &renamed)?;
+        expect(
+            one,
+            "! weave-ctl compose setup",
+            &["store would leave data behind"],
+        )?;
+
+        // A damaged record allows nothing.
+        let script =
+            "echo >$WEAVE_DATA_DIR-compose/shop/placement.json; ! docker compose -f compose.yaml run -d db
+            ! weave-ctl compose setup";
+        expect(
+            two,
+            script,
+            &["belongs on another host", "If the file is damaged"],
+        )
+    });
+}
+
+const PROXIED: &str = "
+x-box: &box {image: box, command: sleep 1000, stop_signal: SIGKILL, restart: always}
+services: {proxy: *box, app: *box, worker: *box}
+";
+
+#[test]
+#[ignore = "needs root, Compose 2"]
+fn a_cached_address_keeps_working_or_its_client_is_named() {
+    Plan::mesh(3).test("cached", |lab| {
+        let mut engines = start_engines(&lab.hosts()[..2])?;
+        create_cluster(lab.host(3)?, &engines)?;
+
+        for (engine, services) in engines.iter().zip(["proxy", "app worker"]) {
+            write_file(engine, "shop", "compose.yaml", PROXIED)?;
+            expect(
+                engine,
+                &format!("weave-ctl compose setup {services}; docker compose up -d"),
+                &[],
+            )?;
+        }
+
+        let show_address =
+            "docker inspect -f '{{.NetworkSettings.Networks.shop_default.IPAddress}}' shop-app-1";
+        let cached = engines[1].sh(show_address)?;
+        let ping = format!("docker exec shop-proxy-1 ping -c1 -w1 {}", cached.trim());
+
+        // Docker starts both containers at once, and doesn't say which of them asks for an address.
+        engines[1].stop_dockerd()?;
+        engines[1].start_dockerd()?;
+
+        let (one, two) = (&engines[0], &engines[1]);
+        wait_output(one, &ping, &["1 packets received"])?;
+
+        expect(two, "docker compose up -d --force-recreate app", &[])?;
+        wait_output(one, &ping, &["1 packets received"])?;
+        let script = "docker exec shop-app-1 busybox ip -4 -o address show eth0 | wc -l";
+        ensure!(two.sh(script)?.trim() == "1");
+
+        // A move can't keep the address.
+        let cached = two.sh(show_address)?;
+        expect(
+            one,
+            "weave-ctl compose setup proxy app; docker compose up -d",
+            &[],
+        )?;
+        expect(
+            two,
+            "weave-ctl compose setup worker; docker compose up -d",
+            &["app loses its address", "proxy"],
+        )?;
+
+        let script = format!(
+            "docker exec shop-proxy-1 ping -c1 -w1 {}; weave-ctl doctor",
+            cached.trim()
+        );
+        wait_output(
+            one,
+            &format!("set +e; {script}"),
+            &["reach shop-app-1 at its former", "docker restart shop-proxy-1"],
+        )?;
+        expect(
+            one,
+            "docker restart shop-proxy-1; ! weave-ctl doctor | grep stale-address",
+            &[],
+        )
     });
 }

@@ -10,6 +10,7 @@ use anyhow::{Result, ensure};
 use weave_tests::compose::{create_cluster, in_project, start_engines};
 use weave_tests::engine::{Engine, directory};
 use weave_tests::lab::{Host, Plan};
+use weave_tests::process::{LIMIT, wait_for};
 
 /// `web` fails unless `db` is healthy and the migration has ended. It prints the mounted file once.
 const FILE: &str = "
@@ -186,13 +187,27 @@ fn one_command_deploys_and_updates_a_project_on_all_its_hosts() {
         )?;
         laptop.expect("weave-ctl compose logs web", &["| last"])?;
 
+        let rows = in_project(&engines[1], "shop", "cat data/rows")?;
+        ensure!(rows.trim() == "host", "the database has {rows:?}");
+
+        // A network gets other settings on all hosts at once.
+        let script = "git checkout compose.yaml; echo 'networks: {default: {internal: true}}' >>compose.yaml
+            ! weave-ctl compose up; weave-ctl compose down; weave-ctl compose up";
+        laptop.expect(script, &["h1, h2: The network default", "shop is up"])?;
+        ensure!(engines[0].sh("docker network inspect -f '{{.Internal}}' shop_default")?.trim() == "true");
+
+        // Nothing stays on a host when the user leaves.
+        let script = "weave-ctl compose logs -f web >logs & for _ in $(seq 600); do [ -s logs ] || sleep 0.1; done; kill $!";
+        laptop.expect(script, &[])?;
+        wait_for("the end of the logs", LIMIT, || {
+            let pattern = "'compose.* shop .*logs -[f] web'";
+            Ok(engines[0].sh(&format!("! pgrep -f {pattern}")).ok())
+        })?;
+
         laptop.expect("weave-ctl compose down", &[])?;
         for engine in &engines {
             ensure!(engine.sh("docker ps --all --quiet")?.trim().is_empty());
         }
-
-        let rows = in_project(&engines[1], "shop", "cat data/rows")?;
-        ensure!(rows.trim() == "host", "the database has {rows:?}");
         Ok(())
     });
 }

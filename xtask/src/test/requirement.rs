@@ -8,7 +8,7 @@ use std::fmt;
 
 use anyhow::{Context as _, Result};
 
-use super::tools::{docker, previous, provisioning};
+use super::tools::{bundle, docker, previous};
 use crate::shell::target;
 use crate::vm::{quote, servers};
 
@@ -35,13 +35,14 @@ pub enum Requirement {
     Promtool,
     ProvisioningTools,
     Schemathesis,
+    ServerPrograms,
     Traefik,
     WholeMachines,
     PreviousRelease,
 }
 
 impl Requirement {
-    const ALL: [Self; 21] = [
+    const ALL: [Self; 22] = [
         Self::Root,
         Self::Bpf,
         Self::Esp,
@@ -60,6 +61,7 @@ impl Requirement {
         Self::Promtool,
         Self::ProvisioningTools,
         Self::Schemathesis,
+        Self::ServerPrograms,
         Self::Traefik,
         Self::WholeMachines,
         Self::PreviousRelease,
@@ -99,6 +101,7 @@ impl Requirement {
             Self::Promtool => "promtool",
             Self::ProvisioningTools => "provisioning tools",
             Self::Schemathesis => "schemathesis",
+            Self::ServerPrograms => "server programs",
             Self::Traefik => "Traefik",
             Self::WholeMachines => "whole machines",
             Self::PreviousRelease => "the previous release",
@@ -153,7 +156,8 @@ impl Requirement {
             Self::Helm => &built("kubernetes/helm"),
             Self::Cnitool => &built("tools/cnitool"),
             Self::Compose2 => &built(docker::COMPOSE),
-            Self::ProvisioningTools => &built(provisioning::ARCHIVE),
+            Self::ProvisioningTools => &built(bundle::PROVISIONING.path),
+            Self::ServerPrograms => &built(bundle::SERVERS.path),
             Self::Schemathesis => &built("tools/schemathesis/bin/schemathesis"),
             Self::Traefik => &built("tools/traefik/bin/traefik"),
             Self::WholeMachines => &built(servers::DIRECTORY),
@@ -184,9 +188,12 @@ impl Requirement {
             Self::Compose2 => "install Docker's Compose plugin",
             Self::Promtool => "install Prometheus",
             Self::LegacyIptables => "use a kernel with CONFIG_IP_NF_IPTABLES_LEGACY",
-            Self::Cnitool | Self::Dpkg | Self::MeshLibrary | Self::Podman4 | Self::ProvisioningTools => {
-                "run the tests on Debian 12"
-            }
+            Self::Cnitool
+            | Self::Dpkg
+            | Self::MeshLibrary
+            | Self::Podman4
+            | Self::ProvisioningTools
+            | Self::ServerPrograms => "run the tests on Debian 12",
         }
     }
 }

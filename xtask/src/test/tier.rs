@@ -63,6 +63,8 @@ const DECLARATIONS: &[(&str, Tier)] = &[
     ("kubernetes::policy::policies_apply_to_pods_and_services", Tier::Gate),
     // The nightly tier makes this comparison on a cluster that began as Weave Net.
     ("networks::oracle::a_new_cluster_behaves_as_one_engine", Tier::Release),
+    // Each of these deployments takes a quarter of a minute.
+    ("documents::reverse_proxy::twenty_deployments_lose_no_request", Tier::Release),
     // Traefik is a large download.
     ("documents::reverse_proxy::traefik_follows_replicas_on_other_hosts", Tier::Release),
     // So are Ansible and cloud-init, and these guides take minutes. Other tests run the commands in them.

@@ -5,7 +5,7 @@ suite=$1
 system=systemd-sysv,udev,dbus,linux-image-cloud-amd64,apparmor,ufw,nftables,openssh-server,docker.io
 tools=iproute2,iputils-ping,curl,tcpdump,procps,kmod,ethtool,bpftool,sudo
 # The tests make their images from these.
-programs=busybox-static,nginx,caddy,redis-server
+programs=busybox-static,nginx,caddy,postgresql
 
 # Each release has another network manager, so that both are tested.
 if [ "$suite" = bookworm ]; then
@@ -48,7 +48,7 @@ END
 printf 'PermitRootLogin yes\nPermitEmptyPasswords yes\nUsePAM no\nAcceptEnv *\n' >root/etc/ssh/sshd_config.d/lab.conf
 chroot root passwd --delete root
 chroot root systemctl enable first-boot
-chroot root systemctl disable nginx caddy redis-server apt-daily.timer apt-daily-upgrade.timer e2scrub_reap
+chroot root systemctl disable nginx caddy postgresql apt-daily.timer apt-daily-upgrade.timer e2scrub_reap
 rm -f root/etc/hostname root/etc/apt/sources.list
 : >root/etc/machine-id
 

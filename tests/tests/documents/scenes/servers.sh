@@ -5,7 +5,12 @@ ufw --force enable
 case $(hostname) in
 host1) pull busybox nginx caddy ;;
 host2) pull busybox nginx ;;
-host3) pull nginx redis ;;
+host3)
+    pull nginx postgres
+    # This machine also plays the laptop, as only it can log in to all three.
+    mkdir -p .ssh
+    echo 'StrictHostKeyChecking accept-new' >.ssh/config
+    ;;
 esac
 
 # Prints everything that weave could leave behind.

@@ -11,6 +11,7 @@ pub mod env;
 pub mod output;
 pub mod peers;
 pub mod presence;
+pub mod shell;
 pub mod systemctl;
 
 use std::time::Duration;

@@ -1,6 +1,8 @@
 //! Asks this host's Docker engine about networks, volumes and containers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::os::unix::net::UnixStream;
 
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -75,6 +77,17 @@ async fn get<T: DeserializeOwned>(path: &str) -> Result<T, Failure> {
     weave_docker::get_from_default_host(path)
         .await
         .map_err(|error| unanswered(&error))
+}
+
+/// Returns false if Docker is stopped or uninstalled. An engine that hangs, or refuses this user, does listen.
+pub(crate) fn is_listening() -> bool {
+    let host = std::env::var("DOCKER_HOST").unwrap_or_else(|_| "unix:///var/run/docker.sock".to_owned());
+    let Some(path) = host.strip_prefix("unix://") else {
+        return true;
+    };
+
+    !UnixStream::connect(path)
+        .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
 }
 
 fn text(value: &Value) -> String {
@@ -198,10 +211,19 @@ fn describe(details: &Value) -> ServiceContainer {
 }
 
 /// Returns the paths at which an image declares volumes; none if this host lacks the image.
-pub(crate) async fn declared_volumes(image: &str) -> BTreeSet<String> {
+pub(crate) async fn declared_volumes(image: &str) -> Result<BTreeSet<String>, Failure> {
+    if image.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+
     let path = format!("/images/{}/json", percent_encode(image, b"-._/:@"));
-    let described: Value = get(&path).await.unwrap_or_default();
+    let described: Value = match weave_docker::get_from_default_host(&path).await {
+        Ok(described) => described,
+        Err(DockerError::NotFound(_)) => Value::Null,
+        Err(error) => return Err(unanswered(&error)),
+    };
+
     let volumes = described["Config"]["Volumes"].as_object().into_iter().flatten();
 
-    volumes.map(|(path, _)| path.clone()).collect()
+    Ok(volumes.map(|(path, _)| path.clone()).collect())
 }

@@ -364,7 +364,7 @@ fn override_of(main: &Path) -> PathBuf {
 }
 
 /// A dangling link is a file of the user, too.
-fn is_missing(file: &Path) -> bool {
+pub(crate) fn is_missing(file: &Path) -> bool {
     file.symlink_metadata().is_err()
 }
 
@@ -377,7 +377,8 @@ pub(crate) fn is_generated(file: &Path) -> bool {
         return false;
     }
 
-    let text = read_project_file(file).unwrap_or_default();
+    // Git may have converted the ends of lines.
+    let text = read_project_file(file).unwrap_or_default().replace("\r\n", "\n");
     let parts = text.strip_prefix(MARKER).and_then(|rest| rest.split_once('\n'));
 
     parts.is_some_and(|(sum, body)| sum == checksum(body))

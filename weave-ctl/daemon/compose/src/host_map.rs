@@ -7,6 +7,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
+use crate::files::is_missing;
 use crate::project::{Services, join, quoted};
 use crate::{Failure, Outcome, read_project_file};
 
@@ -36,8 +37,13 @@ impl HostMap {
         let own_file = compose_files.first().map(|main| main.with_file_name(FILE_NAME));
 
         for file in own_file.iter().chain(compose_files.iter().rev()) {
-            // Compose reports an unreadable file of its own.
-            let text = read_project_file(file).unwrap_or_default();
+            let text = match read_project_file(file) {
+                Ok(text) => text,
+                // Compose reports a missing file of its own.
+                Err(_) if is_missing(file) => continue,
+                Err(error) => bail!("Cannot read {}: {error}", file.display()),
+            };
+
             let parsed = Self::parse(&text).map_err(|error| {
                 failure!(
                     "Cannot read {KEY} in {}:\n> {}",

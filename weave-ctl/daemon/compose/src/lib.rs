@@ -33,7 +33,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use weave_client::{Env, Failure, Outcome};
+use weave_client::{Env, Failure, Outcome, shell};
 
 pub use self::placement::Choice;
 pub use self::project::Services;
@@ -55,6 +55,41 @@ pub struct Selection {
     pub directory: Option<PathBuf>,
     /// Values of `--env-file`.
     pub env_files: Vec<PathBuf>,
+}
+
+impl Selection {
+    /// Returns the options that select the project, with `-f` for each of `files`.
+    fn options(&self, files: &[PathBuf]) -> Vec<String> {
+        let mut words = Vec::new();
+
+        for (option, paths) in [
+            ("-f", files),
+            ("--project-directory", self.directory.as_slice()),
+            ("--env-file", self.env_files.as_slice()),
+        ] {
+            for path in paths {
+                words.extend([option.to_owned(), path.display().to_string()]);
+            }
+        }
+
+        if let Some(name) = &self.name {
+            words.extend(["-p".to_owned(), name.clone()]);
+        }
+
+        words
+    }
+
+    /// Returns `weave compose` with the user's options, for advice.
+    fn command(&self) -> String {
+        let mut words = vec!["weave compose".to_owned()];
+        words.extend(
+            self.options(&self.files)
+                .iter()
+                .map(|word| shell::quote_argument(word)),
+        );
+
+        words.join(" ")
+    }
 }
 
 /// Returns a short hash, by which a later run notices a change.

@@ -294,8 +294,8 @@ impl PlannedNetwork {
 
         if existing.has_containers {
             bail!(
-                "it has to be created anew, and still has containers. Run 'docker compose -p {project} down', which keeps \
-                 named volumes, and repeat this command."
+                "it has to be created anew, and still has containers. Run 'docker compose -p {project} down' on each host, or \
+                 'weave compose down' once. That keeps named volumes. Then repeat this command."
             );
         }
 

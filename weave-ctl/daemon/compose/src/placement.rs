@@ -48,7 +48,7 @@ pub(crate) struct History {
     pub placed_elsewhere: Services,
     /// Services that `x-weave.hosts` lists for other hosts.
     pub listed_elsewhere: Services,
-    /// Services with containers or volumes on this host from before the first setup.
+    /// Further services whose containers or data are on this host: from before the first setup, or under another name.
     pub traces_here: Services,
     /// All services at the previous setup; `None` if this is the first.
     pub known: Option<Services>,
@@ -82,6 +82,8 @@ pub(crate) struct Placement {
     active: Services,
     /// Services that keep data on their host.
     pub stateful: Services,
+    /// Names or paths of the volumes with that data, by service.
+    pub volumes: BTreeMap<String, BTreeSet<String>>,
     ties: Vec<Tie>,
 }
 
@@ -95,16 +97,20 @@ impl Placement {
     ) -> Result<Self, Failure> {
         let all = project.service_names();
         let mut active = Services::new();
-        let mut stateful = Services::new();
+        let mut volumes = BTreeMap::<String, BTreeSet<String>>::new();
+
         for (name, service) in &project.services {
             if service.is_active(profiles) {
                 active.insert(name.clone());
             }
-            let mut mounts = project.local_mounts(service).into_iter();
-            if mounts.any(|(source, mount)| mount.is_writable() && !is_copied(Path::new(source))) {
-                stateful.insert(name.clone());
+
+            for (source, mount) in project.local_mounts(service) {
+                if mount.is_writable() && !is_copied(Path::new(source)) {
+                    volumes.entry(name.clone()).or_default().insert(source.to_owned());
+                }
             }
         }
+
         let (here, excluded) = match choice {
             Some(Choice::Only(names)) => (names.clone(), &all - names),
             Some(Choice::All) | None => (active.clone(), Services::new()),
@@ -116,10 +122,13 @@ impl Placement {
                 join(&all, " ")
             );
         }
+
         active.extend(here.clone());
         let ties = sharing::ties(project, &active, is_copied);
+
         Ok(Self {
-            stateful,
+            stateful: volumes.keys().cloned().collect(),
+            volumes,
             here,
             excluded,
             groups: sharing::groups(&ties),
@@ -128,6 +137,40 @@ impl Placement {
             active,
             ties,
         })
+    }
+
+    /// Spells the paths in [`Self::volumes`] from the project's directory, because a deployment first tries it in another one.
+    pub fn shorten_paths(&mut self, directory: &Path) {
+        let prefix = format!("{}/", directory.display());
+
+        for sources in self.volumes.values_mut() {
+            *sources = sources
+                .iter()
+                .map(|source| {
+                    source
+                        .strip_prefix(&prefix)
+                        .map_or(source.clone(), |rest| format!("./{rest}"))
+                })
+                .collect();
+        }
+    }
+
+    /// Returns the volumes of this host's services.
+    pub fn local_volumes(&self) -> BTreeSet<String> {
+        let local = self.here.iter().filter_map(|name| self.volumes.get(name));
+
+        local.flatten().cloned().collect()
+    }
+
+    /// Returns the services of other hosts that write to one of these volumes. A renamed service is recognised this way.
+    pub fn excluded_users_of(&self, volumes: &BTreeSet<String>) -> Services {
+        let abandoned = volumes - &self.local_volumes();
+
+        self.volumes
+            .iter()
+            .filter(|(name, own)| self.excluded.contains(*name) && !own.is_disjoint(&abandoned))
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// Refuses a map that names an unknown service, or leaves one without a host.

@@ -53,25 +53,7 @@ impl Compose {
     pub fn words(&self, files: &[PathBuf]) -> Vec<String> {
         let mut words = vec![self.program.to_owned()];
         words.extend(self.subcommand.map(str::to_owned));
-        words.extend(self.options(files));
-        words
-    }
-
-    /// Returns the options that select the project, with `-f` for each of `files`.
-    pub fn options(&self, files: &[PathBuf]) -> Vec<String> {
-        let mut words = Vec::new();
-        for (option, paths) in [
-            ("-f", files),
-            ("--project-directory", self.selection.directory.as_slice()),
-            ("--env-file", self.selection.env_files.as_slice()),
-        ] {
-            for path in paths {
-                words.extend([option.to_owned(), path.display().to_string()]);
-            }
-        }
-        if let Some(name) = &self.selection.name {
-            words.extend(["-p".to_owned(), name.clone()]);
-        }
+        words.extend(self.selection.options(files));
         words
     }
 

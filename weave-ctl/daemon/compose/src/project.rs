@@ -249,6 +249,27 @@ impl Project {
         self.services.keys().cloned().collect()
     }
 
+    /// Returns the other services that share a network with this one, apart from those that it depends on.
+    pub fn possible_clients_of(&self, name: &str) -> Services {
+        let mut clients = Services::new();
+        let Some(server) = self.services.get(name) else {
+            return clients;
+        };
+
+        for (other, service) in &self.services {
+            let shares_network = service
+                .networks
+                .keys()
+                .any(|key| server.networks.contains_key(key));
+
+            if shares_network && other != name && !server.depends_on.contains_key(other) {
+                clients.insert(other.clone());
+            }
+        }
+
+        clients
+    }
+
     /// Returns whether another service starts only after this one has ended.
     pub fn awaits_completion_of(&self, name: &str) -> bool {
         let mut dependencies = self

@@ -7,9 +7,10 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use nix::unistd::Group;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weave_docker::placement::{self, SavedPlacement};
-use weave_types::file::{read_json, replace_durably};
+use weave_types::file::{read_json_if_present, replace_durably};
 
 use crate::placement::Choice;
 use crate::project::{Services, quoted};
@@ -41,23 +42,30 @@ pub(crate) struct SavedProject {
     pub elsewhere: Services,
     /// All services that the project had.
     pub services: Services,
+    /// Volumes to which the services of this host can write, as [`Placement::volumes`] spells them.
+    ///
+    /// [`Placement::volumes`]: crate::placement::Placement::volumes
+    pub volumes: BTreeSet<String>,
     /// Names of the networks that this host has created for the project.
     pub networks: BTreeSet<String>,
 }
 
 impl SavedProject {
-    pub fn read(project: &str) -> Option<Self> {
-        read_json(&placement::directory_of(project)?.join(placement::FILE_NAME))
+    /// Returns `None` unless the project was set up on this host.
+    pub fn read(project: &str) -> Result<Option<Self>, Failure> {
+        read_record(project, placement::FILE_NAME)
     }
 
-    /// Returns the projects that were set up in a directory, by their names.
+    /// Returns the projects that were set up in a directory, by their names. A damaged record names no directory.
     pub fn all_in(directory: &Path) -> BTreeMap<String, Self> {
         let mut all = BTreeMap::new();
 
         for entry in fs::read_dir(placement::root()).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
 
-            if let Some(saved) = Self::read(&name).filter(|saved| saved.placement.directory == directory) {
+            if let Ok(Some(saved)) = Self::read(&name)
+                && saved.placement.directory == directory
+            {
                 all.insert(name, saved);
             }
         }
@@ -80,6 +88,18 @@ impl SavedProject {
 
         fs::remove_dir_all(&directory).map_err(cannot_change(&directory))
     }
+}
+
+/// Reads one of a project's records; `None` if it is missing.
+pub(crate) fn read_record<T: DeserializeOwned>(project: &str, name: &str) -> Result<Option<T>, Failure> {
+    let path = directory_of(project)?.join(name);
+
+    read_json_if_present(&path).map_err(|error| {
+        failure!(
+            "Cannot read {}: {error}.\nYou must be root or in the group {GROUP}. If the file is damaged, delete it.",
+            path.display()
+        )
+    })
 }
 
 fn write_file(path: &Path, text: &str) -> Outcome {

@@ -4,9 +4,11 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use nix::unistd::geteuid;
 use tempfile::NamedTempFile;
 use weave_api_types::Report;
 use weave_api_types::network::NetworkState;
@@ -20,7 +22,7 @@ use crate::host_map::HostMap;
 use crate::networks::{Host, NetworkPlan, PlannedNetwork};
 use crate::placement::{Choice, History, Placement, Running};
 use crate::program::Compose;
-use crate::project::{Project, Services, quoted};
+use crate::project::{Project, Services, join, quoted};
 use crate::saved::{self, HOST_FILE, SavedProject};
 use crate::{Env, Failure, Outcome, Selection, TIMEOUT, cannot_change, dotenv, engine, render};
 
@@ -79,6 +81,8 @@ pub(crate) struct Inspection {
     pub networks: NetworkPlan,
     /// Record that replaces the host's earlier one.
     record: SavedProject,
+    /// Services that have running containers on this host.
+    running_here: Services,
     /// Networks that the earlier record lists.
     previous_networks: BTreeSet<String>,
     host: Host,
@@ -94,7 +98,7 @@ impl Inspection {
         let (report, host) =
             described.map_err(|_| failure!("weave or Docker does not answer. Run 'weave doctor'."))??;
 
-        let previous = SavedProject::read(&project.name);
+        let previous = SavedProject::read(&project.name)?;
         let host_map = HostMap::find(&files.sources)?;
         let (line, choice) = choose(&request, host_map.as_ref(), previous.as_ref(), &project, &report)?;
 
@@ -104,10 +108,18 @@ impl Inspection {
 
         placement
             .stateful
-            .extend(services_with_image_volumes(&project).await);
+            .extend(services_with_image_volumes(&project).await?);
+
+        let directory = selection.project_root()?;
+        placement.shorten_paths(&directory);
 
         let mut history = read_history(previous.as_ref(), &project, &report).await?;
-        let command = setup_command(&compose, selection);
+        history.traces_here.extend(match &previous {
+            Some(previous) => placement.excluded_users_of(&previous.volumes),
+            None => placement.excluded_users_of(&volumes_with_data(&project, &placement, &directory).await?),
+        });
+
+        let command = format!("{} setup", selection.command());
 
         if let Some(host_map) = &host_map {
             history.listed_elsewhere = host_map.services(|host| Some(host) != line.as_deref());
@@ -120,7 +132,6 @@ impl Inspection {
         placement.check_volumes(&history, &request.new_volumes, &command)?;
 
         let networks = NetworkPlan::new(&project, &placement.here, &host)?;
-        let directory = selection.project_root()?;
         check_shared_env_file(&files, &project, &directory)?;
 
         let record = SavedProject {
@@ -134,6 +145,7 @@ impl Inspection {
             here: placement.here.clone(),
             elsewhere: &history.elsewhere() - &placement.here,
             services: project.service_names(),
+            volumes: placement.local_volumes(),
             networks: networks.used().map(|network| network.name.clone()).collect(),
         };
 
@@ -144,6 +156,7 @@ impl Inspection {
             placement,
             networks,
             record,
+            running_here: history.running.here,
             previous_networks: previous.map(|saved| saved.networks).unwrap_or_default(),
             host,
         })
@@ -157,6 +170,25 @@ impl Inspection {
     /// Returns what will not work as it does on one host.
     pub fn warnings(&self) -> Vec<String> {
         [self.networks.warnings.as_slice(), &self.placement.warnings].concat()
+    }
+
+    /// Names the clients of the services that leave this host, and so lose their addresses.
+    fn warnings_of_lost_addresses(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+
+        for name in self.running_here.intersection(&self.placement.excluded) {
+            let clients = self.project.possible_clients_of(name);
+
+            if !clients.is_empty() {
+                warnings.push(format!(
+                    "{name} loses its address. Afterwards, restart those of its clients that look a name up only once, as nginx \
+                     does: {}",
+                    join(&clients, ", ")
+                ));
+            }
+        }
+
+        warnings
     }
 
     /// Reads the project as Compose will see it on this host. Unlike the first reading, this needs the `env_file`s of its services.
@@ -175,7 +207,7 @@ impl Inspection {
     }
 
     /// Removes the networks that the project no longer uses here, or that have other settings. None of them has containers.
-    async fn remove_old_networks(&self, env: &Env) -> Outcome {
+    pub async fn remove_old_networks(&self, env: &Env) -> Outcome {
         for name in &self.networks.outdated {
             engine::remove_network(name).await?;
         }
@@ -195,7 +227,9 @@ impl Inspection {
         self.files.check_writable()?;
 
         let mut warnings = self.warnings();
-        if let Some(previous) = SavedProject::read(name)
+        warnings.extend(self.warnings_of_lost_addresses());
+
+        if let Some(previous) = SavedProject::read(name)?
             && previous.placement.directory != self.record.placement.directory
         {
             warnings.push(format!(
@@ -356,14 +390,6 @@ fn choose(
     ))
 }
 
-/// Returns the user's command without the services, for advice.
-fn setup_command(compose: &Compose, selection: &Selection) -> String {
-    let mut words = vec!["weave compose setup".to_owned()];
-    words.extend(compose.options(&selection.files));
-
-    words.join(" ")
-}
-
 /// Refuses a second project name in a directory whose `.env` can refer to the placement of only one.
 fn check_shared_env_file(files: &Files, project: &Project, directory: &Path) -> Outcome {
     let others = SavedProject::all_in(directory);
@@ -382,11 +408,11 @@ fn check_shared_env_file(files: &Files, project: &Project, directory: &Path) -> 
 }
 
 /// Returns the services whose image gives them an anonymous volume, as far as this host has their images.
-async fn services_with_image_volumes(project: &Project) -> Services {
+async fn services_with_image_volumes(project: &Project) -> Result<Services, Failure> {
     let mut found = Services::new();
 
     for (name, service) in &project.services {
-        let mut declared = engine::declared_volumes(&service.image).await;
+        let mut declared = engine::declared_volumes(&service.image).await?;
         declared.retain(|path| service.volumes.iter().all(|mount| mount.target() != path));
 
         if !declared.is_empty() && !service.ignores_volumes() {
@@ -394,7 +420,40 @@ async fn services_with_image_volumes(project: &Project) -> Services {
         }
     }
 
-    found
+    Ok(found)
+}
+
+/// Returns the volumes that have data from before the project's first setup, as [`Placement::volumes`] spells them.
+async fn volumes_with_data(
+    project: &Project,
+    placement: &Placement,
+    directory: &Path,
+) -> Result<BTreeSet<String>, Failure> {
+    let mut found = engine::volumes(&project.name).await?;
+
+    for source in placement.volumes.values().flatten() {
+        if !project.volumes.contains_key(source) && has_foreign_files(&directory.join(source), directory) {
+            found.insert(source.clone());
+        }
+    }
+
+    Ok(found)
+}
+
+/// Returns whether a mounted directory has files that did not come with the project, because they have another owner.
+fn has_foreign_files(mounted: &Path, project: &Path) -> bool {
+    let entries = match fs::read_dir(mounted) {
+        Ok(entries) => entries,
+        Err(error) => return error.kind() == ErrorKind::PermissionDenied,
+    };
+
+    let own_users = [
+        project.metadata().map(|metadata| metadata.uid()).ok(),
+        Some(geteuid().as_raw()),
+    ];
+    let mut files = entries.flatten().filter_map(|entry| entry.metadata().ok());
+
+    files.any(|file| !own_users.contains(&Some(file.uid())))
 }
 
 /// Finds out where the project's services are, and have been.
@@ -422,15 +481,6 @@ async fn read_history(
         .into_iter()
         .map(|container| container.service)
         .collect();
-
-    let volumes = engine::volumes(&project.name).await?;
-    for (name, service) in &project.services {
-        let mut writable = service.volumes.iter().filter(|mount| mount.is_writable());
-
-        if writable.any(|mount| mount.source().is_some_and(|source| volumes.contains(source))) {
-            history.traces_here.insert(name.clone());
-        }
-    }
 
     Ok(history)
 }
@@ -536,23 +586,12 @@ pub async fn undo(selection: &Selection, env: &Env) -> Result<Vec<String>, Failu
 
     for project in projects {
         // Docker may be stopped or uninstalled.
-        let mut networks = engine::networks(&[]).await.unwrap_or_default();
-        networks.retain(|_, network| network.project == project && !network.settings.is_empty());
-
-        if !engine::containers(&project).await.unwrap_or_default().is_empty() {
-            bail!(
-                "The project still has containers. Run 'docker compose -p {project} down' first, which keeps named volumes."
-            );
-        }
-
-        // Another project may share a network.
-        for (name, _) in networks.iter().filter(|(_, network)| !network.has_containers) {
-            engine::remove_network(name).await?;
-            removed.push(format!("the network {name}"));
+        if engine::is_listening() {
+            removed.extend(remove_networks_of(&project).await?);
         }
 
         // So may weave.
-        for name in SavedProject::read(&project).unwrap_or_default().networks {
+        for name in SavedProject::read(&project)?.unwrap_or_default().networks {
             let _ = release_network(&name, env).await;
         }
 
@@ -575,6 +614,26 @@ pub async fn undo(selection: &Selection, env: &Env) -> Result<Vec<String>, Failu
     for file in files::generated_overrides(&files.sources) {
         fs::remove_file(&file).map_err(cannot_change(&file))?;
         removed.push(file.display().to_string());
+    }
+
+    Ok(removed)
+}
+
+/// Removes the Docker networks that [`setup`] has created for a project, and returns a description of each.
+async fn remove_networks_of(project: &str) -> Result<Vec<String>, Failure> {
+    if !engine::containers(project).await?.is_empty() {
+        bail!(
+            "The project still has containers. Run 'docker compose -p {project} down' first, which keeps named volumes."
+        );
+    }
+
+    let mut removed = Vec::new();
+    for (name, network) in engine::networks(&[]).await? {
+        // Another project may share a network.
+        if network.project == project && !network.settings.is_empty() && !network.has_containers {
+            engine::remove_network(&name).await?;
+            removed.push(format!("the network {name}"));
+        }
     }
 
     Ok(removed)

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use weave_api_types::{Connection, Report};
 use weave_client::client::{Client, RequestError};
@@ -15,11 +15,12 @@ use weave_client::presence;
 use weave_daemon::store::{self, Store, StoreError};
 use weave_dns_server::server::PORT;
 use weave_doctor::HostFacts;
-use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, Holder, PortRules, PortUser};
+use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, FailedAttempt, Holder, PortRules, PortUser};
 use weave_endpoints::{Record, Runtime};
 use weave_linux::bridge::{HOST_END, TAP};
 use weave_linux::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_linux::link::Link;
+use weave_linux::neighbours::{self, SilentNeighbour};
 use weave_linux::process::lock::Lock;
 use weave_linux::{Netlink, overlap, routes, time_limit, underlay};
 use weave_operations::container;
@@ -96,6 +97,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
         if report.is_some() && root {
             let records = container::all_records(&env.client(), TIMEOUT).await;
             facts.holders = holders(&records);
+            facts.failed_attempts = failed_attempts(&records).await;
             facts.cut_off = cut_off(records).await;
         }
 
@@ -291,7 +293,9 @@ async fn cut_off(records: Vec<Record>) -> Vec<CutOff> {
             && let addresses = record.networks()
             && let Some(lost) = addresses.iter().find(|own| {
                 // A container that may send from other addresses may also give up its own.
-                *record.sources() == Sources::None && present.iter().all(|(_, ip)| *ip != own.ip())
+                (*record.sources() == Sources::None
+                    && !record.inherited.contains(own)
+                    && present.iter().all(|(_, ip)| *ip != own.ip()))
                     || routes
                         .iter()
                         .all(|route| route.destination != (own.network(), own.prefix()))
@@ -305,6 +309,35 @@ async fn cut_off(records: Vec<Record>) -> Vec<CutOff> {
         }
     }
     found
+}
+
+/// Finds the addresses that Docker containers on weave's networks have tried to reach in vain.
+async fn failed_attempts(records: &[Record]) -> Vec<FailedAttempt> {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    let mut found = Vec::new();
+
+    for record in records.iter().filter(|record| record.runtime == Runtime::Plugin) {
+        for neighbour in silent_neighbours(record).await.unwrap_or_default() {
+            let address = IpAddr::V4(neighbour.address);
+
+            if record.networks().iter().any(|own| own.contains(address)) {
+                found.push(FailedAttempt {
+                    container: record.container.name.clone(),
+                    address,
+                    seconds_ago: neighbour.age.as_secs(),
+                    time: now.saturating_sub(neighbour.age).as_secs().cast_signed(),
+                });
+            }
+        }
+    }
+
+    found
+}
+
+async fn silent_neighbours(record: &Record) -> Option<Vec<SilentNeighbour>> {
+    let ns = record.container.namespace.as_ref()?.open().await?;
+
+    neighbours::silent(&Netlink::open(&ns).await.ok()?).await.ok()
 }
 
 fn holders(records: &[Record]) -> BTreeMap<IpAddr, Holder> {

@@ -28,11 +28,8 @@ pub async fn reachable(address: &str, env: &Env) -> Option<String> {
     exposed.first().map(|cidr| Ipv4Addr::from(cidr.addr).to_string())
 }
 
-/// Returns the addresses of a name.
-///
-/// # Errors
-/// If the name is invalid, or WeaveDNS is off or doesn't answer.
-pub async fn lookup(name: &str, env: &Env) -> Result<Vec<IpAddr>, Failure> {
+/// Returns the address at which WeaveDNS answers this host.
+pub(crate) async fn server(env: &Env) -> Result<SocketAddr, Failure> {
     let server = match &env.dns_address {
         Some(given) => given.clone(),
         None => env.client().call("GET", "/dns-address-port", &[]).await?,
@@ -44,6 +41,16 @@ pub async fn lookup(name: &str, env: &Env) -> Result<Vec<IpAddr>, Failure> {
         let exposed = reachable("0.0.0.0", env).await.and_then(|ip| ip.parse().ok());
         server.set_ip(exposed.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
+
+    Ok(server)
+}
+
+/// Returns the addresses of a name.
+///
+/// # Errors
+/// If the name is invalid, or WeaveDNS is off or doesn't answer.
+pub async fn lookup(name: &str, env: &Env) -> Result<Vec<IpAddr>, Failure> {
+    let server = server(env).await?;
     let name: Hostname = name.parse().map_err(Failure::error)?;
     let addresses = client::lookup(server, &name).await;
     let addresses = addresses.map_err(|e| failure!("no answer from WeaveDNS at {server}: {e}"))?;

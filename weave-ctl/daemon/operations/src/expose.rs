@@ -4,7 +4,7 @@ use weave_api_types::v1::addresses::AddressUse;
 use weave_endpoints::Wanted;
 use weave_endpoints::host::{AddHostAddresses, RemoveHostAddresses};
 use weave_linux::gateway::Use;
-use weave_linux::{NetError, Netlink, overlap};
+use weave_linux::{NetError, Netlink, overlap, resolved};
 use weave_types::address::IpNetwork;
 
 use super::{Env, Failure, need_root, note};
@@ -20,25 +20,78 @@ pub enum Access {
     ServicesOnly,
 }
 
-/// Gives this host addresses, optionally with a DNS name, and returns them.
+/// What `weave expose` does in DNS.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Naming<'a> {
+    /// Name of the addresses in WeaveDNS.
+    pub name: Option<&'a str>,
+    /// Whether this host's programs are to resolve the names of containers.
+    pub with_dns: bool,
+}
+
+/// Gives this host addresses, and returns them.
 ///
 /// # Errors
 /// If an address or the name is unusable, or the daemon refuses. Nothing has changed then.
 pub async fn expose(
     wanted: &[Wanted],
     access: Access,
-    name: Option<&str>,
+    naming: Naming<'_>,
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
     need_root()?;
-    for one in wanted {
-        one.check().map_err(Failure::error)?;
+    for address in wanted {
+        address.check().map_err(Failure::error)?;
     }
-    if let Some(name) = name {
+    if let Some(name) = naming.name {
         super::names::qualify(name, env).await?;
     }
+
+    let domain = if naming.with_dns {
+        Some(dns_domain(env).await?)
+    } else {
+        None
+    };
+    let with_dns = naming.with_dns && resolved::is_in_use();
+
     warn_of_overlaps(wanted, &Netlink::current().await?, &env.bridge).await;
-    add(wanted, access, name, env).await
+    let added = add(wanted, access, Naming { with_dns, ..naming }, env).await?;
+
+    if let Some(domain) = domain {
+        explain_dns(&domain, with_dns, wanted, env).await?;
+    }
+
+    Ok(added)
+}
+
+async fn dns_domain(env: &Env) -> Result<String, Failure> {
+    let Some(domain) = env.client().call_optional("GET", "/domain").await? else {
+        bail!("--with-dns needs WeaveDNS, which the option no-dns has turned off.");
+    };
+
+    Ok(domain.trim().trim_matches('.').to_owned())
+}
+
+/// Says what `--with-dns` has done, and what is left to the user.
+async fn explain_dns(domain: &str, uses_resolved: bool, wanted: &[Wanted], env: &Env) -> Result<(), Failure> {
+    if uses_resolved {
+        note(&format!("This host now resolves the names in {domain}."));
+    } else {
+        let server = super::dns_lookup::server(env).await?;
+        note(&format!(
+            "This host doesn't use systemd-resolved, so it can't resolve the names in {domain} yet. If it uses dnsmasq, add this \
+             line to /etc/dnsmasq.conf:\n  server=/{domain}/{}#{}",
+            server.ip(),
+            server.port()
+        ));
+    }
+
+    let names_network = wanted.iter().any(|address| matches!(address, Wanted::Network(_)));
+    if !names_network && !env.client().report().await?.networks.is_empty() {
+        note("To connect to the containers of a named network, repeat this command with --network NAME.");
+    }
+
+    Ok(())
 }
 
 /// Prints a warning for each given address that overlaps a route of the host.
@@ -57,7 +110,7 @@ pub(super) async fn warn_of_overlaps(wanted: &[Wanted], nl: &Netlink, bridge: &s
 pub(super) async fn add(
     wanted: &[Wanted],
     access: Access,
-    name: Option<&str>,
+    naming: Naming<'_>,
     env: &Env,
 ) -> Result<Vec<IpNetwork>, Failure> {
     if wanted.is_empty() {
@@ -70,7 +123,8 @@ pub(super) async fn add(
             Access::ServicesOnly => AddressUse::Service,
         },
         masquerade: !matches!(access, Access::Routed),
-        name: name.map(str::to_owned),
+        name: naming.name.map(str::to_owned),
+        with_dns: naming.with_dns,
     };
     let client = env.client();
     let added = client.waiting_for_addresses(None, client.send(&request)).await?;

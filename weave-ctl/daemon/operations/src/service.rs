@@ -143,11 +143,11 @@ async fn change(
         for one in &before.host_addresses {
             let address: IpNetwork = parse(&one.address)?;
             if !is_on_named_network(&before, address.ip()) {
-                expose::add(&[Wanted::Exact(address)], access, None, env).await?;
+                expose::add(&[Wanted::Exact(address)], access, expose::Naming::default(), env).await?;
             }
         }
         let missing = missing_subnets(&targets, &before, env).await?;
-        let added = expose::add(&missing, access, None, env).await?;
+        let added = expose::add(&missing, access, expose::Naming::default(), env).await?;
         client.send(request).await.map(|_| added)
     };
     let sent: Result<_, Failure> = sent.await;

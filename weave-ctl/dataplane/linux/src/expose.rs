@@ -75,6 +75,9 @@ pub struct Exposed {
     /// before it knows the networks.
     #[serde(default)]
     pub named: BTreeSet<NamedSubnet>,
+    /// Whether the host's resolver asks WeaveDNS at this address (see [`crate::resolved`]). That ends with [`Use::Expose`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub with_dns: bool,
 }
 
 impl Exposed {
@@ -86,6 +89,7 @@ impl Exposed {
             masquerade,
             uses: [purpose].into(),
             named: BTreeSet::new(),
+            with_dns: false,
         }
     }
 
@@ -146,6 +150,8 @@ pub fn remove_use(list: &mut Vec<Exposed>, cidr: IpNetwork, purpose: Option<Use>
     list.retain_mut(|known| {
         let is_kept =
             known.cidr != cidr || known.uses.remove(&purpose.unwrap_or(Use::Expose)) || purpose.is_some();
+        known.with_dns &= known.uses.contains(&Use::Expose);
+
         is_kept && !known.uses.is_empty()
     });
 }
@@ -292,6 +298,7 @@ pub fn merge_exposed(
             .filter(|uses| !uses.is_empty())
             .unwrap_or_else(|| [Use::Expose].into()),
         named: BTreeSet::new(),
+        with_dns: false,
     });
     saved.iter().cloned().chain(new).collect()
 }

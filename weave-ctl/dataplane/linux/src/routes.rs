@@ -164,6 +164,7 @@ pub async fn list(ns: &Netns, interface: Option<u32>) -> Result<Vec<Route>, NetE
             }
             let is_added = |index| {
                 found.header.protocol != RouteProtocol::Kernel
+                    && found.header.kind != RouteType::Local
                     && found.attributes.contains(&RouteAttribute::Oif(index))
             };
             routes.extend(interface.is_none_or(is_added).then_some(route));

@@ -1,6 +1,7 @@
 //! Addresses of the weave bridge (`weave expose`): saved, restored at start, and changed on request (control.md 7.4).
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -213,6 +214,27 @@ impl Exposure {
             .filter(|one| one.uses.contains(&Use::Gateway))
             .map(|one| one.cidr)
             .collect()
+    }
+
+    /// Returns the address at which the host's resolver is to ask WeaveDNS.
+    pub(crate) fn dns_address(&self) -> Option<Ipv4Addr> {
+        let list = self.published.borrow();
+
+        list.iter().find_map(|exposed| match exposed.cidr {
+            IpNetwork::V4(address) if exposed.with_dns => Some(address.ip()),
+            _ => None,
+        })
+    }
+
+    /// Marks exposed addresses as those for the host's resolver.
+    pub(crate) async fn add_dns(&self, cidrs: &[IpNetwork]) -> Result<(), RequestError> {
+        let mark = |list: &mut Vec<Exposed>, cidr| {
+            for exposed in list {
+                exposed.with_dns |= exposed.cidr == cidr;
+            }
+        };
+
+        self.change(cidrs, mark, false).await.map(drop)
     }
 
     /// Returns the addresses for the report.

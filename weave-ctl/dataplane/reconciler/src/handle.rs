@@ -18,6 +18,7 @@ use weave_types::allowed::AllowedAddresses;
 
 use crate::exposure::Exposure;
 use crate::firewall::Firewall;
+use crate::host_resolver::{self, HostResolver};
 use crate::multicast::Listeners;
 use crate::policy::Kernel;
 use crate::worker::Command;
@@ -40,6 +41,7 @@ pub(crate) struct Shared {
     pub(crate) repairs: RepairLog,
     pub(crate) firewall: Firewall,
     pub(crate) exposure: Exposure,
+    pub(crate) resolver: HostResolver,
     pub(crate) policy: Kernel,
     /// Multicast groups for the worker to write.
     pub(crate) listeners: watch::Sender<Listeners>,
@@ -269,8 +271,36 @@ impl HostHandle {
     pub async fn hide(&self, cidrs: &[IpNetwork], purpose: Option<Use>) -> Result<(), RequestError> {
         if self.0.exposure.hide(cidrs, purpose).await? {
             self.settle().await?;
+
+            // The address is gone either way. A task tries again, and logs a failure.
+            let _ = host_resolver::update(&self.0).await;
         }
+
         Ok(())
+    }
+
+    /// Makes systemd-resolved ask WeaveDNS at one of these exposed addresses, until they are hidden.
+    ///
+    /// # Errors
+    /// Fails if WeaveDNS doesn't listen there, or the disk or systemd-resolved refuses.
+    pub async fn resolve_names_at(&self, cidrs: &[IpNetwork]) -> Result<(), RequestError> {
+        let options = &self.config().options;
+        let has_own_address = options
+            .dns_listen_address
+            .as_ref()
+            .is_some_and(|text| !text.is_empty());
+
+        if has_own_address || !cidrs.iter().any(IpNetwork::is_ipv4) {
+            return Err(RequestError::BadRequest(
+                "--with-dns needs an IPv4 address, and doesn't work with the option dns-listen-address"
+                    .to_owned(),
+            ));
+        }
+
+        self.0.exposure.add_dns(cidrs).await?;
+
+        let updated = host_resolver::update(&self.0).await;
+        updated.map_err(|error| RequestError::Internal(format!("{error:#}")))
     }
 
     /// Adds the state of the kernel to the node's report.

@@ -22,6 +22,7 @@ mod fast_path;
 mod firewall;
 mod gateways;
 mod handle;
+mod host_resolver;
 mod isolation;
 mod lease;
 mod multicast;

@@ -181,6 +181,7 @@ impl Guarded {
         let shared = Shared {
             has_port_programs: overlays.programs().is_some(),
             exposure,
+            resolver: Default::default(),
             firewall: Firewall::new(self.port_rules.clone(), traffic_rules),
             policy: Kernel::new(&config),
             config,
@@ -300,6 +301,7 @@ impl Prepared {
         others.spawn(crate::firewall::repair(Arc::clone(host)));
         others.spawn(crate::isolation::follow(Arc::clone(host)));
         others.spawn(crate::exposure::follow_networks(Arc::clone(host)));
+        others.spawn(crate::host_resolver::keep_updated(Arc::clone(host)));
         others.spawn(crate::multicast::follow(Arc::clone(host)));
         others.spawn(crate::policy::run(Arc::clone(host), dns));
         let directory = host.config.policy.dir.clone();

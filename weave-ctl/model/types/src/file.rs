@@ -11,6 +11,18 @@ pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
 
+/// Reads a file in JSON; `None` if it is missing.
+///
+/// # Errors
+/// If the file cannot be read, or is damaged.
+pub fn read_json_if_present<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    match fs::read(path) {
+        Ok(content) => Ok(Some(serde_json::from_slice(&content)?)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 /// Replaces a file, so that readers see either the old or the new content. The content is first written to the same
 /// path with the extension `new`. It is not flushed to disk, and may be lost in a power failure.
 ///

@@ -129,6 +129,7 @@ pub enum Code {
     SpaceExhausted,
     SpaceNearlyExhausted,
     StackSkipped,
+    StaleAddress,
     StuckOnSleeve,
     SubnetNotIsolated,
     TargetIsOurselves,

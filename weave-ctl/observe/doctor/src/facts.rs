@@ -53,6 +53,8 @@ pub struct HostFacts {
     pub off_bridge: Vec<String>,
     /// Running containers that cannot reach one of their subnets.
     pub cut_off: Vec<CutOff>,
+    /// Addresses that Docker containers have tried to reach in vain.
+    pub failed_attempts: Vec<FailedAttempt>,
     /// Containers of this host, by address.
     pub holders: BTreeMap<IpAddr, Holder>,
     /// Docker containers that need a port of WeaveDNS.
@@ -100,6 +102,17 @@ pub struct CutOff {
     pub subnet: String,
     /// Host end of its interface.
     pub port: String,
+}
+
+/// A container's latest attempt to reach an address on its network at which nothing answers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedAttempt {
+    /// Name of the container.
+    pub container: String,
+    pub address: IpAddr,
+    pub seconds_ago: u64,
+    /// Time of the attempt, as Unix time.
+    pub time: i64,
 }
 
 /// Names of the Docker containers that suffer from a conflict about the port of WeaveDNS.

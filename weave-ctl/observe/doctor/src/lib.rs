@@ -24,6 +24,7 @@ mod overlays;
 mod policy;
 mod ring;
 mod space;
+mod stale_addresses;
 #[cfg(test)]
 mod tests;
 pub mod text;
@@ -98,6 +99,7 @@ pub fn findings(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> {
             versions::check,
             volumes::check,
             containers::check,
+            stale_addresses::check,
             dns_port::check,
         ] {
             found.extend(check(&view));

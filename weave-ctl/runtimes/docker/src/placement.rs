@@ -49,10 +49,12 @@ pub fn directory_of(project: &str) -> Option<PathBuf> {
 }
 
 impl SavedPlacement {
-    /// Returns `None` unless the project was set up on this host.
+    /// Returns `None` unless the project was set up on this host. An unreadable file allows no service.
     #[must_use]
     pub fn read(project: &str) -> Option<Self> {
-        weave_types::file::read_json(&directory_of(project)?.join(FILE_NAME))
+        let path = directory_of(project)?.join(FILE_NAME);
+
+        weave_types::file::read_json_if_present(&path).unwrap_or_else(|_| Some(Self::default()))
     }
 
     /// Returns the placement of a container's project.

@@ -11,7 +11,7 @@ use weave_linux::identity::Identity;
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
 use weave_linux::routes::{self, Route};
-use weave_linux::{NetError, Netns, attach, container, namespaces, plugin_pair, ps};
+use weave_linux::{NetError, Netns, attach, container, former_addresses, namespaces, plugin_pair, ps};
 use weave_policy::records::Endpoint;
 use weave_types::address::{Cidr, IpNetwork, ipv4};
 use weave_types::sources::Sources;
@@ -205,6 +205,11 @@ impl State {
         record.chosen.sources = sources.filter(|sources| *sources != Sources::None);
         if port.name.starts_with(plugin_pair::HOST_END) {
             record.runtime = Runtime::Plugin;
+
+            // Only the lost record has kept the allocator from giving these to another container.
+            if let Some(found) = found {
+                former_addresses::remove_all(&self.nl, &found.ns, port).await?;
+            }
             return Ok(Some(record));
         }
         record.runtime = Runtime::Unknown;
@@ -258,6 +263,12 @@ impl State {
         let is_given = |cidr: &IpNetwork| cidr.is_ipv4() || !implied.contains(cidr);
         let given = inside.addresses().into_iter().filter(is_given);
         record.addresses = given.map(Assigned::given).collect();
+        for cidr in record.inherited.clone() {
+            record.assign(Assigned {
+                cidr,
+                allocated: true,
+            });
+        }
         record.note_networks(&self.control.node.networks());
         let interface = &mut record.interface;
         interface.name = inside.ifname;

@@ -18,7 +18,7 @@ use weave_linux::link::{Link, check_name};
 use weave_linux::marks::Mark;
 use weave_linux::named_bridge::veth;
 use weave_linux::routes::Route;
-use weave_linux::{NetError, Netns, bandwidth, hosts_file, plugin_pair, underlay};
+use weave_linux::{NetError, Netns, bandwidth, former_addresses, hosts_file, plugin_pair, underlay};
 use weave_node_handle::IfRemoved;
 use weave_policy::records::Endpoint;
 use weave_types::address::{self, Address, Cidr, CidrError, IpNetwork, ipv4};
@@ -395,10 +395,11 @@ impl Attaching {
             }
         }
         // Docker tells its plugin the container only after the address.
-        let is_described_now = matches!(&self.before, Some(before) if before.container.id.is_empty());
-        // On a named network a container has one address, as on any other bridge of Docker.
-        let takes_second = !record.container.has_fixed_address && !veth::is_adopted(&record.port);
-        if record.runtime == Runtime::Plugin && is_described_now && takes_second {
+        let is_described_now = self
+            .before
+            .as_ref()
+            .is_none_or(|before| before.container.id.is_empty());
+        if record.runtime == Runtime::Plugin && is_described_now && !record.container.has_fixed_address {
             self.inherit_second(record).await?;
         }
         if record.addresses.is_empty() && self.port.is_none() && record.runtime != Runtime::Plugin {
@@ -612,15 +613,20 @@ impl Attaching {
         let has_other_sources = earlier.map_or(&Sources::None, Record::sources) != record.sources();
         match (&self.ns, &self.port) {
             (Some(ns), Some(port)) if record.runtime == Runtime::Plugin => {
-                if !record.inherited.is_empty() || has_other_sources {
+                if has_other_sources {
                     let mut request = state.attach_request(record, ns);
                     // Docker has set the interface up in its own way.
                     request.interface.multicast_filter = false;
                     request.multicast_route = false;
                     reconfigure(nl, &request, |port| state.admit(record, port).map_ok(drop)).await?;
                 }
+
+                let former: Vec<IpAddr> = record.inherited.iter().map(IpNetwork::ip).collect();
+                former_addresses::allow(nl, &record.port, &former).await?;
                 notes.extend(state.enforce(record).await?);
+
                 plugin_pair::set_up(ns, port, settings.ipv6).await?;
+                former_addresses::add(ns, port, &former).await?;
             }
             (Some(ns), _) => {
                 let request = state.attach_request(record, ns);
@@ -745,7 +751,7 @@ impl State {
             ns,
             port: &record.port,
             interface: record.interface.clone(),
-            addrs: record.networks(),
+            addrs: record.named_addresses().map(|own| own.cidr).collect(),
             bridge: &self.settings.bridge,
             multicast_route: record.options.multicast_route,
             limits: record.limits(),

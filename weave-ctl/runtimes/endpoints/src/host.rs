@@ -28,6 +28,9 @@ pub struct AddHostAddresses {
     pub masquerade: bool,
     /// Name of the addresses in WeaveDNS.
     pub name: Option<String>,
+    /// Whether systemd-resolved is to ask WeaveDNS for the names of containers, until the addresses are removed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub with_dns: bool,
 }
 operation!(AddHostAddresses => HostAddresses, Route::post("/v1/host-addresses/add", Access::Operator));
 
@@ -65,7 +68,8 @@ impl Endpoints {
     /// Gives this host addresses. Waits for each one at most for `limit`; see [`Self::within`].
     ///
     /// # Errors
-    /// If an address or the name is unusable or taken, or the kernel or the disk refuses. Nothing has changed then.
+    /// If an address or the name is unusable or taken, or the kernel or the disk refuses. Nothing has changed then. If only
+    /// systemd-resolved fails, the addresses stay.
     pub async fn add_host_addresses(
         &self,
         request: AddHostAddresses,
@@ -75,6 +79,9 @@ impl Endpoints {
         let owned = Vec::from_iter(control.lookup(OWNER).await?.into_iter().map(IpNetwork::from));
         let mut addresses = Vec::new();
         let Err(error) = self.take_and_expose(&request, limit, &mut addresses).await else {
+            if request.with_dns {
+                control.host.resolve_names_at(&addresses).await?;
+            }
             return Ok(HostAddresses { addresses });
         };
         // The first error is reported.

@@ -58,7 +58,7 @@ pub struct Record {
     #[schema(value_type = Object)]
     pub chosen: Choices,
     /// Addresses of the container's predecessors, for clients that still use them, if Docker's plugin had already given it
-    /// another one. They are among `addresses`, but have no names: servers bind the first address, and send from it.
+    /// another one. They are among `addresses`, but have no names, and are not on the interface.
     #[schema(value_type = Vec<schema::Network>)]
     pub inherited: Vec<IpNetwork>,
 }

@@ -1,9 +1,9 @@
 //! Installs the programs that only tests need.
 
+pub(super) mod bundle;
 mod cnitool;
 pub(crate) mod docker;
 pub(super) mod previous;
-pub(super) mod provisioning;
 mod schemathesis;
 
 use std::fs;
@@ -22,7 +22,7 @@ const FIRST_TIER: [Program; 5] = [
     Program::new("/lib/systemd/systemd", "systemd"),
     Program::new("nginx", "nginx"),
     Program::new("caddy", "caddy"),
-    Program::new("redis-server", "redis-server"),
+    Program::new("ssh-keygen", "openssh-client"),
 ];
 /// Programs that single tests of the nightly and release tiers need.
 const LATER_TIERS: [Program; 16] = [
@@ -36,7 +36,7 @@ const LATER_TIERS: [Program; 16] = [
     Program::new("dmsetup", "dmsetup"),
     Program::new("podman", "podman"),
     Program::new("promtool", "prometheus"),
-    Program::new("ssh-keygen", "openssh-client"),
+    Program::new("redis-server", "redis-server"),
     Program::new(
         "/usr/lib/python3/dist-packages/docker/__init__.py",
         "python3-docker",
@@ -69,12 +69,13 @@ pub fn install(results: &mut Results, tier: Tier) -> Result<()> {
     install_packages(results, tier)?;
     results.optional(mount_bpf_file_system())?;
     results.optional(docker::install_compose())?;
+    results.optional(bundle::SERVERS.download())?;
 
     if tier >= Tier::Nightly {
         results.optional(cnitool::build())?;
     }
     if tier == Tier::Release {
-        results.optional(provisioning::download())?;
+        results.optional(bundle::PROVISIONING.download())?;
         results.optional(schemathesis::install())?;
         results.optional(install_traefik())?;
     }

@@ -5,15 +5,17 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use weave_client::output::note;
-use weave_types::file::read_json;
 
+use super::forward;
 use super::protocol::{
     Departure, Deployment, HostPlan, RESPONSE_PREFIX, Relations, Request, Response, ServiceChange,
     StartedService, Upload, VERSION,
@@ -48,6 +50,7 @@ struct DeployedState {
 /// Hashes of what a service is made of.
 #[derive(Clone, Serialize, Deserialize)]
 struct ServiceInputs {
+    /// Its definition, and the files of its build.
     settings: String,
     /// Compose doesn't notice a change of these.
     mounted_files: BTreeMap<PathBuf, String>,
@@ -65,7 +68,7 @@ impl ServiceInputs {
 
 impl DeployedState {
     fn read(project: &str) -> Result<Self, Failure> {
-        Ok(read_json(&saved::directory_of(project)?.join(STATE_FILE)).unwrap_or_default())
+        Ok(saved::read_record(project, STATE_FILE)?.unwrap_or_default())
     }
 
     fn write(&self, project: &str) -> Outcome {
@@ -75,18 +78,22 @@ impl DeployedState {
     }
 
     /// Returns the directory of an earlier `setup` or deployment.
-    fn known_directory(&self, project: &str) -> Option<PathBuf> {
-        let set_up = SavedProject::read(project).map(|saved| saved.placement.directory);
+    fn known_directory(&self, project: &str) -> Result<Option<PathBuf>, Failure> {
+        let set_up = SavedProject::read(project)?.map(|saved| saved.placement.directory);
 
-        set_up.or(self.directory.clone())
+        Ok(set_up.or(self.directory.clone()))
     }
 }
 
 /// Returns whether a deployment has brought these Compose files into a directory of this machine.
-pub(super) fn is_deployed_copy(project: &str, directory: &Path, definitions: &BTreeSet<PathBuf>) -> bool {
-    let state = DeployedState::read(project).unwrap_or_default();
+pub(super) fn is_deployed_copy(
+    project: &str,
+    directory: &Path,
+    definitions: &BTreeSet<PathBuf>,
+) -> Result<bool, Failure> {
+    let state = DeployedState::read(project)?;
 
-    state.directory.as_deref() == Some(directory) && sync::has_created(&state.manifest, definitions)
+    Ok(state.directory.as_deref() == Some(directory) && sync::has_created(&state.manifest, definitions))
 }
 
 /// Answers the requests of `weave compose up` for a project on standard input, until that ends.
@@ -135,13 +142,13 @@ async fn next_request(lines: &mut mpsc::Receiver<String>) -> Result<Option<Strin
     }
 }
 
-/// Replaces this process with Compose, which gets these arguments after the project's options.
+/// Runs Compose, which gets these arguments after the project's options.
 ///
 /// # Errors
 /// If the project was never deployed or set up on this host, or Compose is missing.
 pub async fn run_compose(project: &str, arguments: &[String]) -> Outcome {
     let state = DeployedState::read(project)?;
-    let Some(saved) = SavedProject::read(project) else {
+    let Some(saved) = SavedProject::read(project)? else {
         bail!("The project {project} is not on this host yet. Run 'weave compose up'.");
     };
 
@@ -168,13 +175,36 @@ pub async fn run_compose(project: &str, arguments: &[String]) -> Outcome {
     words.extend_from_slice(arguments);
 
     let directory = &saved.placement.directory;
-    let error = Command::new(&words[0])
+    let mut command = Command::new(&words[0]);
+    command
         .args(&words[1..])
         .current_dir(directory)
-        .env("PWD", directory)
-        .exec();
+        .env("PWD", directory);
+
+    let error = if arguments.first().is_some_and(|verb| verb == "logs") {
+        match run_until_input_ends(command) {
+            Ok(status) => return forward::exit_with(status.code()),
+            Err(error) => error,
+        }
+    } else {
+        command.exec()
+    };
 
     bail!("Cannot run Compose in {}: {error}", directory.display())
+}
+
+/// Runs a program, and ends it when the client leaves. Without a terminal, SSH signals that only by closing the input, and a
+/// program that prints nothing would never notice.
+fn run_until_input_ends(mut command: Command) -> io::Result<ExitStatus> {
+    let mut child = command.stdin(Stdio::null()).process_group(0).spawn()?;
+    let group = Pid::from_raw(child.id().cast_signed());
+
+    std::thread::spawn(move || {
+        let _ = io::copy(&mut io::stdin(), &mut io::sink());
+        let _ = killpg(group, Signal::SIGTERM);
+    });
+
+    child.wait()
 }
 
 /// Waits for the lock of a project. Programs inherit it, so it lasts as long as a Compose that has outlived its agent.
@@ -212,8 +242,7 @@ struct CheckedDeployment {
     selection: Selection,
     request: SetupRequest,
     files: FileChanges,
-    /// The project with all services, as the user has written it.
-    project: Project,
+    inspection: Inspection,
     inputs: BTreeMap<String, ServiceInputs>,
 }
 
@@ -226,6 +255,9 @@ impl Agent<'_> {
             }
             (Ok(Request::Check(deployment)), _) if self.lock.is_some() => {
                 Ok(json!(self.check(*deployment).await?))
+            }
+            (Ok(Request::RemoveNetworks), Some(checked)) => {
+                Ok(json!(checked.inspection.remove_old_networks(self.env).await?))
             }
             (Ok(Request::Install), Some(checked)) => Ok(json!(self.install(checked).await?)),
             (Ok(Request::Start { service, probation }), Some(checked)) => {
@@ -245,7 +277,7 @@ impl Agent<'_> {
 
     async fn check(&mut self, deployment: Deployment) -> Result<HostPlan, Failure> {
         let state = DeployedState::read(self.project)?;
-        let directory = match state.known_directory(self.project) {
+        let directory = match state.known_directory(self.project)? {
             Some(directory) => directory,
             None => home_directory()?.join(self.project),
         };
@@ -299,8 +331,10 @@ impl Agent<'_> {
         probation: Duration,
     ) -> Result<StartedService, Failure> {
         let mut state = DeployedState::read(self.project)?;
-        let (Some(service), Some(inputs)) = (checked.project.services.get(name), checked.inputs.get(name))
-        else {
+        let (Some(service), Some(inputs)) = (
+            checked.inspection.project.services.get(name),
+            checked.inputs.get(name),
+        ) else {
             bail!("The service {} doesn't run on this host.", quoted(name));
         };
 
@@ -318,7 +352,7 @@ impl Agent<'_> {
         }
         command.push(name.to_owned());
 
-        let goal = if checked.project.awaits_completion_of(name) {
+        let goal = if checked.inspection.project.awaits_completion_of(name) {
             Goal::Completed
         } else {
             Goal::Ready
@@ -364,7 +398,7 @@ impl Preview<'_> {
         if variables.is_empty() {
             variables.push(".env".into());
         }
-        self.check_present(variables, &deployment)?;
+        self.check_present(variables.into_iter().collect(), &deployment)?;
 
         let request = SetupRequest {
             choice: None,
@@ -384,28 +418,19 @@ impl Preview<'_> {
             self.leave_out_data(&inspection, &mut files, &state.manifest);
         }
 
-        let mut inputs = BTreeMap::new();
+        let here = &inspection.placement.here;
+        let needed = here
+            .iter()
+            .flat_map(|name| self.needed_files(&placed, name, upload));
+        self.check_present(needed.collect(), &deployment)?;
+
+        // The others are for `run`.
         let profiles = selection.variable("COMPOSE_PROFILES").unwrap_or_default();
-        for name in &inspection.placement.here {
-            self.check_present(self.needed_files(&placed, name, upload), &deployment)?;
-
-            // The others are for `run`.
-            if !placed
-                .services
-                .get(name)
-                .is_some_and(|service| service.is_active(&profiles))
-            {
-                continue;
+        let mut inputs = BTreeMap::new();
+        for (name, service) in &placed.services {
+            if here.contains(name) && service.is_active(&profiles) {
+                inputs.insert(name.clone(), self.inputs_of(&placed, name, &files));
             }
-
-            let mounted = placed
-                .mounted_paths(name)
-                .filter_map(|mount| self.relative(mount.path));
-            let service_inputs = ServiceInputs {
-                settings: checksum(&self.with_real_paths(&placed.document["services"][name].to_string())),
-                mounted_files: files.hashes_below(&mounted.collect()),
-            };
-            inputs.insert(name.clone(), service_inputs);
         }
 
         let plan = self.plan(&inspection, &files, &inputs, state).await?;
@@ -414,11 +439,28 @@ impl Preview<'_> {
             selection: deployment.selection,
             request,
             files,
-            project: inspection.project,
+            inspection,
             inputs,
         };
 
         Ok((checked, plan))
+    }
+
+    fn inputs_of(&self, project: &Project, service: &str, files: &FileChanges) -> ServiceInputs {
+        let settings = &project.document["services"][service];
+        let context = settings["build"]["context"]
+            .as_str()
+            .and_then(|path| self.relative(path));
+        let sources = files.hashes_below(&context.into_iter().collect());
+
+        let mounted = project
+            .mounted_paths(service)
+            .filter_map(|mount| self.relative(mount.path));
+
+        ServiceInputs {
+            settings: checksum(&self.with_real_paths(&format!("{settings}{sources:?}"))),
+            mounted_files: files.hashes_below(&mounted.collect()),
+        }
     }
 
     /// Returns what a service mounts from the project, apart from directories that it may fill itself.
@@ -442,18 +484,18 @@ impl Preview<'_> {
     }
 
     /// Fails if the host lacks one of these files, which the deploying machine has but doesn't copy.
-    fn check_present(&self, paths: Vec<PathBuf>, deployment: &Deployment) -> Outcome {
-        for path in paths {
-            if sync::is_untracked(&deployment.upload, &path) && !self.stage.join(&path).exists() {
-                bail!(
-                    "The host lacks {}, which Git doesn't track. Put it at {} there, or add it to Git.",
-                    quoted(&path.to_string_lossy()),
-                    quoted(&self.directory.join(&path).to_string_lossy())
-                );
-            }
+    fn check_present(&self, mut paths: BTreeSet<PathBuf>, deployment: &Deployment) -> Outcome {
+        paths.retain(|path| sync::is_untracked(&deployment.upload, path) && !self.stage.join(path).exists());
+        if paths.is_empty() {
+            return Ok(());
         }
 
-        Ok(())
+        let names: Vec<String> = paths.iter().map(|path| quoted(&path.to_string_lossy())).collect();
+        bail!(
+            "The host lacks {}, which Git doesn't track. Put each into {} there, or add it to Git.",
+            names.join(", "),
+            quoted(&self.directory.to_string_lossy())
+        );
     }
 
     /// Without Git, a writable directory may hold the data of a local run. That must not mix with a host's data, or spread to
@@ -502,6 +544,7 @@ impl Preview<'_> {
         let mut plan = HostPlan {
             directory: self.directory.to_owned(),
             changed_files: files.count(),
+            has_outdated_networks: !inspection.networks.outdated.is_empty(),
             warnings: inspection
                 .warnings()
                 .iter()
@@ -559,7 +602,7 @@ impl Preview<'_> {
         for (name, service) in &project.services {
             let relations = Relations {
                 depends_on: service.depends_on.keys().cloned().collect(),
-                networks: service.networks.keys().cloned().collect(),
+                clients: project.possible_clients_of(name),
             };
             plan.relations.insert(name.clone(), relations);
         }

@@ -106,7 +106,7 @@ impl Checkout {
 
         let mut paths = self.git_files(&["--cached", "--recurse-submodules"]);
         if paths.is_empty() {
-            if agent::is_deployed_copy(&self.name, &self.root, &upload.definitions) {
+            if agent::is_deployed_copy(&self.name, &self.root, &upload.definitions)? {
                 bail!(
                     "This directory is a copy that 'weave compose up' has made. It may lack files of other hosts, and have \
                      secrets of this one. Deploy from the original."

@@ -7,6 +7,7 @@ use std::thread;
 
 use serde::de::DeserializeOwned;
 use weave_client::output::note;
+use weave_client::shell;
 
 use super::protocol::{HEARTBEAT_INTERVAL, RESPONSE_PREFIX, Request, Response};
 use crate::Failure;
@@ -44,7 +45,9 @@ pub(super) fn agent_command(host: &str, project: &str, arguments: &[String], ter
         "-T"
     });
     command.args(["-o", "ServerAliveInterval=15", "--", host, "weave-ctl"]);
-    command.args(words.into_iter().map(shell_word));
+
+    // The login shell gets the arguments as one line.
+    command.args(words.into_iter().map(shell::quote_argument));
 
     command
 }
@@ -55,11 +58,6 @@ fn is_this_machine(host: &str) -> bool {
     let hostname = hostname.to_string_lossy();
 
     host.eq_ignore_ascii_case(&hostname) || host.eq_ignore_ascii_case(short_name(&hostname))
-}
-
-/// Quotes a word for the login shell, to which `ssh` passes its arguments as one line.
-fn shell_word(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 pub(super) fn cannot_start(error: std::io::Error) -> Failure {

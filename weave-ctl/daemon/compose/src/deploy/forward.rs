@@ -142,10 +142,17 @@ fn route(hosts: &HostMap, command: &str, arguments: &[String]) -> Result<Vec<Cal
 fn outcome(host: &str, status: io::Result<ExitStatus>) -> Outcome {
     let code = status.map_err(cannot_start)?.code();
 
-    match (connection_failure(host, code), code) {
-        (Some(failure), _) => Err(failure),
-        (None, Some(0)) => Ok(()),
-        (None, code) => Err(Failure::silent(
+    match connection_failure(host, code) {
+        Some(failure) => Err(failure),
+        None => exit_with(code),
+    }
+}
+
+/// Passes on the exit status of a program that has printed its own messages.
+pub(super) fn exit_with(code: Option<i32>) -> Outcome {
+    match code {
+        Some(0) => Ok(()),
+        code => Err(Failure::silent(
             code.and_then(|code| code.try_into().ok()).unwrap_or(1),
         )),
     }
@@ -210,10 +217,13 @@ fn merge_logs(project: &str, calls: &[Call]) -> Outcome {
 /// Prints the logs of one host, with its name in a column of this width.
 fn follow_logs(project: &str, call: &Call, width: usize) -> Outcome {
     let mut child: Child = agent_command(&call.host, project, &call.words, Terminal::Without)
-        .stdin(Stdio::null())
+        .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
         .map_err(cannot_start)?;
+
+    // The agent stops Compose when this is closed, however this process ends.
+    let _input = child.stdin.take();
 
     let prefix = format!("{:width$}  ", short_name(&call.host));
     let is_read = child

@@ -118,6 +118,24 @@ pub(super) fn describe(plan: &HostPlan) -> String {
     parts.join("; ")
 }
 
+/// Joins messages of the form `HOST: TEXT`. A text that several hosts report appears once, after all their names.
+pub(super) fn merge_problems(problems: &[String]) -> String {
+    let mut hosts_by_text = BTreeMap::<&str, Vec<&str>>::new();
+
+    for problem in problems {
+        let (host, text) = problem.split_once(": ").unwrap_or(("ssh", problem));
+        hosts_by_text.entry(text).or_default().push(host);
+    }
+
+    let mut lines: Vec<String> = hosts_by_text
+        .iter()
+        .map(|(text, hosts)| format!("{}: {text}", hosts.join(", ")))
+        .collect();
+    lines.sort();
+
+    lines.join("\n")
+}
+
 /// What the steps of a deployment have done so far.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
@@ -157,16 +175,11 @@ pub(super) fn stale_clients(plans: &[HostPlan], progress: &Progress) -> Vec<Stal
             .skip_while(|name| *name != server)
             .collect();
 
-        let mut clients = Services::new();
-        for (name, other) in &relations {
+        let mut clients = own.clients.clone();
+        clients.retain(|name| {
             let is_running = progress.addresses.get(name).is_some_and(|all| !all.is_empty());
-            let is_dependency = own.depends_on.contains(name);
-            let is_neighbour = name != server && !other.networks.is_disjoint(&own.networks);
-
-            if is_running && is_neighbour && !is_dependency && !later.contains(&name) {
-                clients.insert(name.clone());
-            }
-        }
+            is_running && !later.contains(&name)
+        });
 
         if !clients.is_empty() {
             let server = server.clone();
@@ -189,10 +202,14 @@ mod tests {
     fn host(services: &str) -> HostPlan {
         let mut plan = HostPlan::default();
 
-        for (name, depends_on) in [("app", "db"), ("db", ""), ("edge", "app")] {
+        for (name, depends_on, clients) in [
+            ("app", "db", "edge"),
+            ("db", "", "app edge"),
+            ("edge", "app", "db"),
+        ] {
             let relations = Relations {
                 depends_on: names(depends_on),
-                networks: names("default"),
+                clients: names(clients),
             };
             plan.relations.insert(name.to_owned(), relations);
         }

@@ -16,13 +16,15 @@ pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Start of a response's line. A login script may print other lines before it.
 pub(super) const RESPONSE_PREFIX: &str = "weave-agent: ";
 
-/// Step of a deployment. Only the last three change anything.
+/// Step of a deployment. The first two change nothing.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
     /// Waits until no other command works on the project. The response is `()`.
     Lock { version: u32 },
     /// Tries the project in a temporary directory. The response is a [`HostPlan`].
     Check(Box<Deployment>),
+    /// Removes the networks that are no longer needed, or have other settings. The response is `()`.
+    RemoveNetworks,
     /// Copies the files, and does what `weave compose setup` does. The response is `()`.
     Install,
     /// Brings a service up to date, and waits until it is ready. A new container must then last for `probation`. The response is
@@ -70,6 +72,8 @@ pub(super) struct HostPlan {
     pub directory: PathBuf,
     /// Number of files that will be written or deleted.
     pub changed_files: usize,
+    /// Whether a network has to be removed, which must be done on all hosts before one of them can create it anew.
+    pub has_outdated_networks: bool,
     /// Services that will run on the host.
     pub services: BTreeMap<String, ServiceChange>,
     /// Services that have containers, but no longer belong on the host.
@@ -101,8 +105,8 @@ pub(super) enum Departure {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Relations {
     pub depends_on: Services,
-    /// Keys of the service's networks.
-    pub networks: BTreeSet<String>,
+    /// Services that may connect to this one.
+    pub clients: Services,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

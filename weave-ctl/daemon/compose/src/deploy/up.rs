@@ -51,8 +51,9 @@ pub fn up(selection: &Selection, new_volumes: &Services, is_dry_run: bool) -> Ou
     for stale in plan::stale_clients(&plans, &rollout.progress) {
         note(&format!(
             "NOTE: {} has another address now. Restart the clients that look a name up only once, as nginx does:\n  \
-             weave compose restart {}",
+             {} restart {}",
             stale.server,
+            selection.command(),
             join(&stale.clients, " ")
         ));
     }
@@ -76,7 +77,10 @@ fn check(checkout: &Checkout, new_volumes: &Services) -> Result<(Vec<Connection>
         connections.push(connection);
     }
 
+    // One run reports the problems of all hosts.
     let mut plans = Vec::new();
+    let mut problems = Vec::new();
+
     for connection in &mut connections {
         let deployment = Deployment {
             host: connection.host.clone(),
@@ -84,12 +88,20 @@ fn check(checkout: &Checkout, new_volumes: &Services) -> Result<(Vec<Connection>
             new_volumes: new_volumes.clone(),
             upload: upload.clone(),
         };
-        let plan: HostPlan = connection.call(&Request::Check(Box::new(deployment)))?;
 
-        for warning in &plan.warnings {
-            note(&format!("WARNING: {}: {warning}", connection.host));
+        match connection.call::<HostPlan>(&Request::Check(Box::new(deployment))) {
+            Ok(plan) => {
+                for warning in &plan.warnings {
+                    note(&format!("WARNING: {}: {warning}", connection.host));
+                }
+                plans.push(plan);
+            }
+            Err(failure) => problems.push(failure.text),
         }
-        plans.push(plan);
+    }
+
+    if !problems.is_empty() {
+        bail!("{}", plan::merge_problems(&problems));
     }
 
     Ok((connections, plans))
@@ -107,8 +119,13 @@ struct Rollout {
 
 impl Rollout {
     fn run(&mut self, plans: &[HostPlan]) -> Outcome {
-        let steps = plan::steps(plans);
+        for (connection, plan) in self.connections.iter_mut().zip(plans) {
+            if plan.has_outdated_networks {
+                connection.call::<()>(&Request::RemoveNetworks)?;
+            }
+        }
 
+        let steps = plan::steps(plans);
         for (position, step) in steps.iter().enumerate() {
             // Running containers see new files at once, so a host gets them as late as possible.
             self.install(step.host, &plans[step.host])?;

@@ -18,6 +18,7 @@ pub(super) async fn expose(words: &[String], endpoints: &Endpoints) -> Result<()
     let request = AddHostAddresses {
         wanted,
         purpose: AddressUse::Expose,
+        with_dns: false,
         masquerade: masquerade == Masquerade::On,
         name: None,
     };

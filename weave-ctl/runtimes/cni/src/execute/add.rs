@@ -365,6 +365,7 @@ impl Cni {
                 purpose: AddressUse::Gateway,
                 masquerade: true,
                 name: None,
+                with_dns: false,
             },
             ADDRESS_TIMEOUT,
         );

@@ -1,7 +1,7 @@
 //! Finds the container for which Docker asks the IPAM driver for an address, so that it gets that of its predecessor.
 //!
 //! The request does not name the container. If several start at once, it stays unknown, and their first update gives them their
-//! predecessors' addresses as second ones.
+//! predecessors' addresses as well (see [`weave_linux::former_addresses`]).
 
 use std::time::Duration;
 

@@ -8,7 +8,8 @@ fn is_plain(c: char) -> bool {
 }
 
 /// Quotes the value of an assignment for `eval`.
-pub(crate) fn quote(value: &str) -> String {
+#[must_use]
+pub fn quote(value: &str) -> String {
     if value.chars().all(is_plain) {
         return value.to_owned();
     }
@@ -22,11 +23,21 @@ pub(crate) fn quote(value: &str) -> String {
     value.chars().map(escape).collect()
 }
 
+/// Quotes an argument of a command, which unlike the value of an assignment must not be empty, or a pattern.
+#[must_use]
+pub fn quote_argument(value: &str) -> String {
+    if !value.is_empty() && value.chars().all(|c| is_plain(c) && c != '[') {
+        return value.to_owned();
+    }
+
+    format!("'{}'", value.replace('\'', r"'\''"))
+}
+
 /// Checks a value for `$(…)`, where quotes have no effect.
 ///
 /// # Errors
 /// Fails if the value could become several arguments, or a command.
-pub(crate) fn word(value: &str) -> Result<&str, Failure> {
+pub fn word(value: &str) -> Result<&str, Failure> {
     if !value.chars().all(is_plain) {
         bail!(
             "{value:?} cannot be passed on by a shell: choose a value without spaces and special characters"

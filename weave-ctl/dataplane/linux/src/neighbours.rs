@@ -1,0 +1,62 @@
+//! Reads the ARP table of a container.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use netlink_packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
+
+use crate::{NetError, Netlink};
+
+/// Unit of the times in `struct nda_cacheinfo`, which is 1 / `USER_HZ`.
+const TICK: Duration = Duration::from_millis(10);
+
+/// Address that a namespace has tried to reach, and at which nothing has answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SilentNeighbour {
+    pub address: Ipv4Addr,
+    /// Time since the latest attempt.
+    pub age: Duration,
+}
+
+/// Returns the neighbours whose address resolution has failed, or is still without an answer.
+///
+/// # Errors
+/// If the kernel does not list them.
+pub async fn silent(nl: &Netlink) -> Result<Vec<SilentNeighbour>, NetError> {
+    let mut request = NeighbourMessage::default();
+    request.header.family = AddressFamily::Inet;
+
+    let answers = nl.dump("list neighbours", Message::GetNeighbour(request)).await?;
+
+    Ok(answers.into_iter().filter_map(parse_silent).collect())
+}
+
+fn parse_silent(message: Message) -> Option<SilentNeighbour> {
+    let Message::NewNeighbour(entry) = message else {
+        return None;
+    };
+    if !matches!(
+        entry.header.state,
+        NeighbourState::Failed | NeighbourState::Incomplete
+    ) {
+        return None;
+    }
+
+    let mut address = None;
+    let mut age = None;
+    for attribute in entry.attributes {
+        match attribute {
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => address = Some(ip),
+            NeighbourAttribute::CacheInfo(times) => age = Some(TICK * times.used),
+            _ => {}
+        }
+    }
+
+    Some(SilentNeighbour {
+        address: address?,
+        age: age?,
+    })
+}
