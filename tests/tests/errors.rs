@@ -309,9 +309,9 @@ fn invalid_commands_point_to_the_help() {
         );
         host.weave(&[])?.fails_with(1)?;
 
-        // `help` prints the usage to standard error, and succeeds.
+        // `help` prints the usage for a pager, and succeeds.
         let help = host.weave(&["help"])?;
-        ensure!(help.success() && help.stderr.contains("Usage:"), "{help}");
+        ensure!(help.success() && help.stdout.contains("Usage:"), "{help}");
 
         // A missing argument and an unknown status page are errors.
         host.weave(&["attach"])?.fails_with(1)?;

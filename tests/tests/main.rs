@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod addresses;
+mod advice;
 mod allowed;
 mod api;
 mod attach;

@@ -56,7 +56,6 @@ fn commands_have_the_same_output_and_exit_status_as_weave_net() {
                     ("reset", 0, ""),
                     ("launch-router", 1, ""),
                     ("launch --no-such-option", 1, ""),
-                    ("help", 0, ""),
                 ],
             )?;
             let message = host.weave(&["attach-bridge"])?.fails_with(1)?;

@@ -113,7 +113,10 @@ fn split(args: &[String]) -> (Vec<String>, Vec<String>) {
 fn parse_query(words: &[String]) -> Result<Command, Failure> {
     match words.first().map(String::as_str) {
         Some(name) if COMMANDS.contains(&name) => {}
-        Some("help" | "--help" | "-h") => return Err(Failure::new(0, USAGE)),
+        Some("help" | "--help" | "-h") => {
+            crate::out(&format!("{USAGE}\n"));
+            return Err(Failure::silent(0));
+        }
         _ => return Err(Failure::error(USAGE)),
     }
     let names_namespace = |word: &String| {

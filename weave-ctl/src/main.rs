@@ -243,7 +243,10 @@ fn run(args: &[String], mut env: Env) -> Outcome {
         Some("help") if args.len() > 1 => {
             return parse(&[&args[1..], &["--help".to_owned()]].concat()).map(drop);
         }
-        Some("help" | "--help" | "-h") => return Err(Failure::new(0, usage::text())),
+        Some("help" | "--help" | "-h") => {
+            out(&usage::text());
+            return Ok(());
+        }
         Some("--version") => return query::version(&query::VersionArgs::default(), &env),
 
         Some(name) if REMOVED.contains(&name) => return Err(removed(name)),

@@ -1,5 +1,8 @@
 //! `weave connect`, `forget`, `prime`, `rmpeer` (cli.md 4.4, 4.7, 4.17).
 
+use weave_api_types::Report;
+use weave_api_types::hosts::Role;
+use weave_client::output::note;
 use weave_client::peers::{wait_until_peer_is_down, warn_unresolved};
 
 use super::client::segment;
@@ -68,8 +71,19 @@ pub(super) async fn connect(args: ConnectArgs, env: &Env) -> Outcome {
 }
 
 pub(super) async fn forget(args: ForgetArgs, env: &Env) -> Outcome {
-    let form = form(&args.peer);
-    env.client().call("POST", "/forget", &form).await.map(drop)
+    let client = env.client();
+    let before = client.report().await.map(|report| report.router.targets);
+
+    client.call("POST", "/forget", &form(&args.peer)).await?;
+
+    // The exit status stays 0, as in Weave Net.
+    if let (Ok(before), Ok(after)) = (before, client.report().await)
+        && before == after.router.targets
+    {
+        note("WARNING: nothing has changed, as there is no such target. 'weave status targets' lists them.");
+    }
+
+    Ok(())
 }
 
 pub(super) async fn prime(env: &Env) -> Outcome {
@@ -78,17 +92,46 @@ pub(super) async fn prime(env: &Env) -> Outcome {
     primed.await.map(drop)
 }
 
+/// Says what `rmpeer` leaves undone. Weave Net's scripts expect it to succeed even for an unknown peer.
+fn removal_warning(report: &Report, peer: &str) -> Option<String> {
+    let mut hosts = report.cluster.iter().flat_map(|cluster| &cluster.hosts);
+    if let Some(host) = hosts.find(|host| host.name == peer || host.nick_name == peer) {
+        let stays = matches!(host.role, Role::Admin | Role::Member);
+        return stays.then(|| format!("NOTE: {peer} stays a member, and can return. To remove it for good, run 'weave revoke {peer}'."));
+    }
+
+    let mut owners = report.ipam.iter().flat_map(|ipam| &ipam.entries);
+    let is_owner = owners.any(|entry| entry.peer == peer || entry.nickname == peer);
+
+    (!is_owner).then(|| {
+        format!("WARNING: no host called {peer} has addresses. 'weave status ipam' lists those that do.")
+    })
+}
+
 pub(super) async fn rmpeer(args: RmpeerArgs, env: &Env) -> Outcome {
     let client = env.client();
     let mut outcome = Ok(());
+
     for peer in &args.peer {
+        // The report only improves messages.
+        let warning = client
+            .report()
+            .await
+            .ok()
+            .and_then(|report| removal_warning(&report, peer));
+
         if !args.force {
             wait_until_peer_is_down(&client, peer).await;
         }
         let force = if args.force { "?force=true" } else { "" };
         let path = format!("/peer/{}{force}", segment(peer));
         match client.call("DELETE", &path, &[]).await {
-            Ok(text) => out(&text),
+            Ok(text) => {
+                out(&text);
+                if let Some(warning) = warning {
+                    note(&warning);
+                }
+            }
             Err(failure) => {
                 failure.print();
                 outcome = Err(super::Failure::silent(1));

@@ -74,7 +74,7 @@ fn failure(args: &str) -> Failure {
 fn usage_and_unknown_commands() {
     assert_eq!(failure(""), Failure::new(1, usage::text()));
     for help in ["help", "--help", "--local help"] {
-        assert_eq!(failure(help), Failure::new(0, usage::text()), "{help}");
+        assert_eq!(run(&words(help), env(&[])), Ok(()), "{help}");
     }
     let unknown = failure("no-such-thing x");
     assert_eq!(

@@ -30,7 +30,7 @@ pub struct Binary {
 #[derive(Debug, Clone)]
 pub struct Test {
     pub binary: Binary,
-    /// `MODULE::FUNCTION`.
+    /// `MODULE::FEATURE`.
     pub function: String,
     pub requirements: BTreeSet<Requirement>,
 }
@@ -79,7 +79,7 @@ impl Binary {
 }
 
 impl Test {
-    /// Returns the full name, `BINARY::MODULE::FUNCTION`.
+    /// Returns the full name, `BINARY::MODULE::FEATURE`.
     pub fn name(&self) -> String {
         format!("{}::{}", self.binary.name.replace('-', "_"), self.function)
     }

@@ -79,6 +79,8 @@ pub(crate) struct View<'a> {
     /// See [`Container::project_names`](crate::containers::Container::project_names).
     pub(crate) project_names: &'a [String],
     pub(crate) places: Vec<Place<'a>>,
+    /// See [`Zone::other_exits`].
+    has_other_exit: bool,
 }
 
 impl<'a> View<'a> {
@@ -88,6 +90,7 @@ impl<'a> View<'a> {
             scope: &NameScope::Plain,
             project_names: &[],
             places: Vec::new(),
+            has_other_exit: false,
         };
         if let Some(container) = zone.containers.find(asker) {
             view.scope = &container.scope;
@@ -99,6 +102,7 @@ impl<'a> View<'a> {
             view.places.extend(memberships.map(|one| Place::of(zone, one)));
             for address in parts.iter().flat_map(|part| &part.attached) {
                 view.join(network_at(zone, *address));
+                view.has_other_exit |= zone.other_exits.contains(address);
             }
         } else if let Asker::Address(address) = asker {
             let entry = zone.reverse(address);
@@ -128,7 +132,7 @@ impl<'a> View<'a> {
     }
 
     pub(crate) fn has_exit(&self) -> bool {
-        self.places.iter().any(|place| !place.is_internal)
+        self.has_other_exit || self.places.iter().any(|place| !place.is_internal)
     }
 
     /// Returns the outcome for a name that the asker's networks do not have.

@@ -87,6 +87,8 @@ pub struct Zone {
     pub(crate) former_names: FormerNames,
     /// Containers of this host.
     pub containers: Containers,
+    /// Weave addresses of the containers to which another runtime than Docker has given an interface to the outside.
+    pub other_exits: Vec<IpAddr>,
     /// Whether Docker has yet to describe the containers that ran at the start. Their scopes and private names are unknown.
     pub awaits_docker: bool,
     /// Names that may still be missing after the start.

@@ -55,13 +55,16 @@ pub enum NetworkError {
     IsGateway(Network),
     #[error("the network {} on this host is blocked, because an older network overlaps its subnet {}; 'weave doctor' lists what to recreate", .0.name, .0.subnet)]
     Blocked(Network),
+    /// `hosts` names the owners that don't respond.
     #[error(
-        "addresses of {0} belong to a host that does not respond; omit the subnet to get a free one, or see 'weave status ipam'"
+        "the subnet {subnet} needs {hosts}, which doesn't respond; start weave there, or omit the subnet to get a free one"
     )]
-    Unconfirmed(Cidr),
+    Unconfirmed { subnet: Cidr, hosts: String },
     #[error(
-        "the reachable hosts have no free subnet in {0}; remove unused networks ('weave network ls'), or see 'weave status ipam'"
+        "the remaining subnets for new networks belong to {0}, which doesn't respond; start weave there, or remove unused networks ('weave network ls')"
     )]
+    ReserveUsedUp(String),
+    #[error("there is no free subnet in {0}; remove unused networks ('weave network ls')")]
     Exhausted(Cidr),
     #[error("the hosts have not agreed on their addresses yet; run 'weave doctor' to see why")]
     NoRing,

@@ -10,6 +10,7 @@ use weave_ipam::blocks::Needs;
 use weave_ipam::operations::RequestId;
 use weave_ipam::ring::Ring;
 use weave_membership::members::Members;
+use weave_membership::roster::Role;
 use weave_mesh::channel::{Channel, ChannelContext};
 use weave_types::Now;
 use weave_types::address::Cidr;
@@ -128,6 +129,18 @@ impl View<'_> {
             all.extend(self.owners(subnet));
         }
         all
+    }
+
+    /// Names the one of these hosts that the user should start: an admin, if there is one.
+    pub(crate) fn describe_hosts(&self, hosts: BTreeSet<PeerName>) -> String {
+        let members = self.limits.as_ref().map(|limits| &limits.members);
+        let known = hosts.into_iter().filter_map(|host| members?.get(host));
+
+        match known.min_by_key(|host| host.role != Role::Admin) {
+            Some(host) if host.role == Role::Admin => format!("the admin {}", host.nickname),
+            Some(host) => format!("the host {}", host.nickname),
+            None => "a host in 'weave status ipam'".to_owned(),
+        }
     }
 
     /// Returns a network whose subnet overlaps this one.

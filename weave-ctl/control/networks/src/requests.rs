@@ -192,6 +192,9 @@ fn verdict_timeout(out: &dyn ChannelContext, arbiter: PeerName) -> Duration {
     }
 }
 
+/// Shortest prefix of a route to one network. The private blocks 10.0.0.0/8 and 172.16.0.0/12 are shorter.
+const MIN_SPECIFIC_PREFIX: u8 = 13;
+
 /// Tells whether a host can be expected to answer.
 type Responds<'a> = &'a dyn Fn(PeerName) -> bool;
 
@@ -294,12 +297,12 @@ impl Pending {
                 return Err(NetworkError::Occupied(subnet));
             }
             Some(subnet) if view.table.is_custom(subnet) || view.owners(subnet).all(responds) => subnet,
-            Some(subnet) => return Err(NetworkError::Unconfirmed(subnet)),
+            Some(subnet) => return Err(unconfirmed(view, subnet, responds)),
             None => self.search.choose(view, pool, responds, &spec.name, routes)?,
         };
         view.arbiter(subnet).ok_or(NetworkError::NoRing)?;
         let arbiter = view.arbiters(subnet).into_iter().find(|host| responds(*host));
-        let arbiter = arbiter.ok_or(NetworkError::Unconfirmed(subnet))?;
+        let arbiter = arbiter.ok_or_else(|| unconfirmed(view, subnet, responds))?;
         let network = Network {
             name: spec.name.clone(),
             subnet,
@@ -369,6 +372,12 @@ impl Search {
     ) -> Result<Cidr, NetworkError> {
         let mut slots = pool.slots_for(name);
         slots.retain(|slot| !view.taken.overlaps(*slot) && !self.refused.contains(slot));
+
+        let arbiters: BTreeSet<PeerName> = slots.iter().filter_map(|slot| view.arbiter(*slot)).collect();
+        if !arbiters.is_empty() && !arbiters.iter().copied().any(responds) {
+            return Err(NetworkError::ReserveUsedUp(view.describe_hosts(arbiters)));
+        }
+
         slots.retain(|slot| view.arbiter(*slot).is_some_and(responds));
         let rank = |slot: &Cidr| {
             // An unreachable host with addresses in the slot may have returned to the network that had it last.
@@ -387,6 +396,15 @@ impl Search {
             .into_iter()
             .min_by_key(rank)
             .ok_or(NetworkError::Exhausted(pool.0))
+    }
+}
+
+fn unconfirmed(view: &View<'_>, subnet: Cidr, responds: Responds<'_>) -> NetworkError {
+    let silent = view.owners(subnet).filter(|host| !responds(*host));
+
+    NetworkError::Unconfirmed {
+        subnet,
+        hosts: view.describe_hosts(silent.collect()),
     }
 }
 
@@ -417,8 +435,10 @@ fn check_given(view: &View<'_>, Pool(pool): Pool, subnet: Cidr) -> Result<(), Ne
 
 /// Checks that an external subnet hides no destination of this host. The allocation range was checked at the launch.
 fn check_routes(view: &View<'_>, subnet: Cidr, routes: &[Route]) -> Result<(), NetworkError> {
-    // VPNs write their default route as two halves.
-    let specific = routes.iter().filter(|route| route.destination.prefix_len >= 8);
+    // A VPN's default route, or its route for a whole private block, doesn't show that anything uses the subnet.
+    let specific = routes.iter().filter(|route| {
+        route.destination.prefix_len >= MIN_SPECIFIC_PREFIX || subnet.includes(route.destination)
+    });
     // weave's own route, which keeps Docker out of the subnet, may briefly outlast the previous network.
     let reservation = Cidr {
         prefix_len: 32,

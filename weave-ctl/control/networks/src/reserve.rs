@@ -1,6 +1,6 @@
 //! Address space that this host asks for before it needs it, so that it can do without the others (control.md 11.4).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_ipam::allocator::Allocator;
 use weave_ipam::blocks::Needs;
@@ -17,8 +17,8 @@ use crate::registry::View;
 const KEEPERS: u64 = 8;
 /// Number of hosts that keep slots, on average.
 const SLOT_KEEPERS: u64 = 32;
-/// Logarithm of the most slots that are asked for. The donor keeps half of them.
-const MAX_SLOTS_LOG: u8 = 3;
+/// Largest number of slots that a host keeps. Each Compose project needs one to three.
+const MAX_RESERVE: usize = 32;
 
 /// Returns the space that this host wants. An ephemeral host wants it only for the networks that it uses.
 pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Allocator) -> Needs {
@@ -45,11 +45,11 @@ pub(crate) fn needs(out: &dyn ChannelContext, view: &View<'_>, allocator: &Alloc
     needs.subnets.extend(kept.map(|entry| entry.network.subnet));
     needs.subnets.push(allocator.default_subnet());
     if is_keeper(pool.0, SLOT_KEEPERS) {
-        let mut free = free_parts(view, pool, pool.slot_len());
-        match free.find(|slot| view.arbiter(*slot) == Some(view.own)) {
-            Some(slot) => needs.kept = Some(slot.range()),
-            None => needs.wanted = free_slots(out, view, pool),
-        }
+        let free = FreeSlots::count(view, pool);
+        let reserve = reserve_size(pool, hosts);
+
+        needs.kept = free.first_own.map(Cidr::range);
+        needs.wanted = free.block_to_ask_for(out, view, pool, reserve);
     }
     needs
 }
@@ -59,17 +59,77 @@ fn free_parts(view: &View<'_>, pool: Pool, prefix_len: u8) -> impl Iterator<Item
     pool.parts(prefix_len).filter(|part| !view.taken.overlaps(*part))
 }
 
-/// Returns the largest block of free slots that one reachable host owns.
-fn free_slots(out: &dyn ChannelContext, view: &View<'_>, pool: Pool) -> Option<(PeerName, Cidr)> {
-    let shortest = pool
-        .slot_len()
-        .saturating_sub(MAX_SLOTS_LOG)
-        .max(pool.0.prefix_len);
-    (shortest..pool.slot_len())
-        .flat_map(|prefix_len| free_parts(view, pool, prefix_len))
-        .find_map(|block| {
-            let owner = view.arbiter(block)?;
-            let is_whole = view.owners(block).all(|other| other == owner);
-            (is_whole && out.is_known(owner)).then_some((owner, block))
-        })
+/// Returns the number of slots that each host keeps. All reserves together take at most half of the pool.
+fn reserve_size(pool: Pool, hosts: u64) -> usize {
+    let slots = 1_u64 << (pool.slot_len() - pool.0.prefix_len);
+    let share = slots / 2 / hosts.min(SLOT_KEEPERS);
+
+    usize::try_from(share)
+        .unwrap_or(MAX_RESERVE)
+        .clamp(1, MAX_RESERVE)
+}
+
+/// Slots in which there is no network.
+struct FreeSlots {
+    /// Their number, by the host that decides about them.
+    by_arbiter: BTreeMap<PeerName, usize>,
+    first_own: Option<Cidr>,
+}
+
+impl FreeSlots {
+    fn count(view: &View<'_>, pool: Pool) -> Self {
+        let mut free = Self {
+            by_arbiter: BTreeMap::new(),
+            first_own: None,
+        };
+
+        for slot in free_parts(view, pool, pool.slot_len()) {
+            let Some(arbiter) = view.arbiter(slot) else {
+                continue;
+            };
+
+            *free.by_arbiter.entry(arbiter).or_default() += 1;
+            if arbiter == view.own {
+                free.first_own.get_or_insert(slot);
+            }
+        }
+
+        free
+    }
+
+    fn of(&self, host: PeerName) -> usize {
+        self.by_arbiter.get(&host).copied().unwrap_or_default()
+    }
+
+    /// Returns a block of free slots and its owner, who is to give half of it; `None` while this host's reserve is nearly full.
+    fn block_to_ask_for(
+        &self,
+        out: &dyn ChannelContext,
+        view: &View<'_>,
+        pool: Pool,
+        reserve: usize,
+    ) -> Option<(PeerName, Cidr)> {
+        let own = self.of(view.own);
+        if 4 * own >= 3 * reserve {
+            return None;
+        }
+
+        // Only a host without any slot takes from the reserve of another. Two hosts would otherwise trade slots forever.
+        let can_spare =
+            |donor| donor != view.own && out.is_known(donor) && (own == 0 || self.of(donor) > 2 * reserve);
+        if !self.by_arbiter.keys().copied().any(can_spare) {
+            return None;
+        }
+
+        let size_log = u8::try_from((2 * (reserve - own)).ilog2()).ok()?;
+        let shortest = pool.slot_len().saturating_sub(size_log).max(pool.0.prefix_len);
+
+        (shortest..pool.slot_len())
+            .flat_map(|prefix_len| free_parts(view, pool, prefix_len))
+            .find_map(|block| {
+                let owner = view.arbiter(block)?;
+                let is_whole = view.owners(block).all(|other| other == owner);
+                (is_whole && can_spare(owner)).then_some((owner, block))
+            })
+    }
 }

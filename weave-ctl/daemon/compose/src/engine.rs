@@ -7,13 +7,14 @@ use std::os::unix::net::UnixStream;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::process::Command;
 use weave_docker::DockerError;
 use weave_docker::http::percent_encode;
 use weave_docker::placement::{ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL};
 use weave_docker::plugin::listing::is_automatic;
 
 use crate::networks::{DockerNetwork, OWNER_LABEL, SETTINGS_LABEL};
-use crate::{Failure, Outcome};
+use crate::{Failure, Outcome, program};
 
 /// Container of a Compose service.
 #[derive(Clone, Debug)]
@@ -88,6 +89,32 @@ pub(crate) fn is_listening() -> bool {
 
     !UnixStream::connect(path)
         .is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
+}
+
+/// Fails if the user's `docker` command leads to an engine that weave doesn't serve, as a context can make it.
+pub(crate) async fn check_is_served() -> Outcome {
+    let mut command = Command::new("docker");
+    command.args(["info", "--format", "{{.ID}} {{.SecurityOptions}}"]);
+
+    // Compose can be installed without that command.
+    let described = program::output(command).await.unwrap_or_default();
+    let (id, security) = described.split_once(' ').unwrap_or_default();
+
+    if security.contains("name=rootless") {
+        bail!(
+            "weave doesn't work with rootless Docker, whose containers have no access to the host's network devices.\n\
+             Use the system's Docker instead: unset DOCKER_HOST, and run 'docker context use default'."
+        );
+    }
+
+    let info: Value = get("/info").await?;
+    if !id.is_empty() && info["ID"] != id {
+        bail!(
+            "Your 'docker' command uses another engine than this host's, such as Docker Desktop. Run 'docker context use default'."
+        );
+    }
+
+    Ok(())
 }
 
 fn text(value: &Value) -> String {

@@ -132,7 +132,7 @@ impl Compose {
     }
 }
 
-async fn output(mut command: Command) -> Result<String, Failure> {
+pub(crate) async fn output(mut command: Command) -> Result<String, Failure> {
     command.stdin(std::process::Stdio::null()).kill_on_drop(true);
     let Ok(output) = tokio::time::timeout(TIMEOUT, command.output()).await else {
         bail!("Compose did not answer within {} s.", TIMEOUT.as_secs());

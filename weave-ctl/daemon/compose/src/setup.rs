@@ -92,6 +92,8 @@ impl Inspection {
     pub async fn new(selection: &Selection, request: SetupRequest, env: &Env) -> Result<Self, Failure> {
         let compose = Compose::find(selection).await?;
         let files = Files::find(selection)?;
+        engine::check_is_served().await?;
+
         let project = compose.read(&files.sources).await?;
 
         let described = tokio::time::timeout(TIMEOUT, describe_host(env)).await;

@@ -6,7 +6,7 @@ use std::time::Instant;
 use nix::sys::resource::{Resource, getrlimit};
 use weave_api_types::{Notice, Report};
 use weave_dns_server::server::{PORT, REDIRECTED_PORT};
-use weave_linux::time_limit;
+use weave_linux::problems::{self, Problem};
 use weave_node::{Detail, RequestError};
 use weave_node_handle::NodeHandle;
 use weave_reconciler::HostHandle;
@@ -64,7 +64,10 @@ impl Reporter {
             .extend(self.inventory.lost().into_iter().map(Notice::Lost));
         let not_isolated = self.endpoints.not_isolated().into_iter();
         report.notices.extend(not_isolated.map(Notice::NotIsolated));
-        report.notices.extend(self.endpoints.degraded().await);
+
+        let problems = problems::all();
+        report.notices.extend(self.endpoints.degraded(&problems).await);
+
         if let (Some(dns), Some(server), Some(options)) = (&mut report.dns, &self.dns, &self.options.dns) {
             dns.upstream = server.upstream();
             dns.address = server.address().to_string();
@@ -89,8 +92,15 @@ impl Reporter {
         process.problems.extend(self.dns_port_fallback());
         process.problems.extend(self.port_conflicts.describe());
         process.problems.extend(self.options.file_error.clone());
-        let late = time_limit::reached();
-        process.problems.extend(late.iter().map(ToString::to_string));
+
+        for problem in problems {
+            match problem {
+                Problem::Notice(notice) => drop(report.notices.insert(notice)),
+                Problem::Timeout { error, .. } => process.problems.push(error.to_string()),
+                Problem::Degraded { .. } => {}
+            }
+        }
+
         Ok(report)
     }
 }

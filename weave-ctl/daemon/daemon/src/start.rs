@@ -236,6 +236,12 @@ impl Resources {
         let opened = async {
             let listeners = Listeners::open(options, port_conflicts).await?;
             let mut docker = weave_docker::service::Prepared::new(docker_settings(options)).await?;
+
+            // Docker disables a managed plugin whose socket is late, and loading BPF takes long on a busy host.
+            if options.config.plugin_v2 {
+                docker.listen()?;
+            }
+
             has_devices = true;
             let host = guarded
                 .prepare(node, store, saved.short_id, &saved.stored.exposed)
@@ -282,8 +288,8 @@ async fn run_once(
         is_encrypted = true;
         if let Some(own) = credentials.own() {
             options.name = Some(own.name);
-            // The roster keeps the nickname with which the host has joined, even on a machine with another host name.
-            options.nickname = options.config.nickname.as_ref().unwrap_or(&own.nickname).clone();
+            // The admission signs the nickname, and commands such as `revoke` trust no other.
+            options.nickname.clone_from(&own.nickname);
         }
         listeners::leave_dns_port_free(&mut options, &nl).await;
     }

@@ -1,19 +1,17 @@
 //! Heartbeats that show whether the daemon makes progress (control.md 8.7).
 //!
 //! The loop feeds the watchdog once a second. A thread passes that on to the standby process, and to systemd or the
-//! supervisor, which kill the daemon after [`TIMEOUT`] without a heartbeat. On a busy host the loop is slow but still
-//! turns.
+//! supervisor, which kill the daemon after [`TIMEOUT`] without a heartbeat.
 //!
-//! Some steps of the start compute for a long time without a pause, such as the kernel's verification of the BPF
-//! programs. Until the loop runs, the use of processor time therefore counts as progress too.
+//! On an overloaded host a single step can take longer than that, and a new daemon would only have to repeat it. So a thread that
+//! computes, or waits for a processor or a disk, counts as progress too, for up to [`BUSY_TIMEOUT`].
 
-use std::io;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, send};
-use nix::time::{ClockId, clock_gettime};
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 
@@ -26,10 +24,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(20);
 /// Environment variable by which the supervisor says that standard input is a socket, on which it expects one byte for
 /// each heartbeat.
 pub const SUPERVISOR_VARIABLE: &str = "WATCHDOG_ON_STDIN";
-/// Time after which a start counts as hung, even if it seems to make progress.
-const START_TIMEOUT: Duration = Duration::from_secs(300);
-/// Processor time that counts as progress of the start. Passing on a heartbeat takes much less.
-const MIN_WORK: Duration = Duration::from_millis(20);
+/// Time after which a start, or a turn of the loop, counts as hung even if the daemon is busy.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy)]
 struct State {
@@ -56,7 +52,7 @@ impl Watchdog {
     pub(crate) fn start(standby: Link) -> io::Result<Self> {
         let (progress, reports) = mpsc::sync_channel(1);
         let state = watch::Sender::new(State {
-            start_deadline: Some(Instant::now() + START_TIMEOUT),
+            start_deadline: Some(Instant::now() + BUSY_TIMEOUT),
             has_lost_supervisor: false,
         });
         let shared = state.clone();
@@ -76,7 +72,7 @@ impl Watchdog {
     /// programs have timeouts of their own.
     pub(crate) async fn cover_start<T>(&self, mut work: impl Future<Output = T> + Unpin) -> T {
         self.state
-            .send_modify(|state| state.start_deadline = Some(Instant::now() + START_TIMEOUT));
+            .send_modify(|state| state.start_deadline = Some(Instant::now() + BUSY_TIMEOUT));
         while self.state.borrow().is_starting() {
             let _ = self.progress.try_send(());
             if let Ok(result) = tokio::time::timeout(INTERVAL, &mut work).await {
@@ -96,19 +92,26 @@ impl Watchdog {
 
 fn relay(reports: &Receiver<()>, state: &watch::Sender<State>, standby: &Link) {
     let has_supervisor = std::env::var_os(SUPERVISOR_VARIABLE).is_some();
-    let mut work_at_heartbeat = Duration::ZERO;
+    let mut reported_at = Instant::now();
+
     loop {
-        match reports.recv_timeout(2 * INTERVAL) {
-            Ok(()) => {}
-            Err(RecvTimeoutError::Timeout) => {
-                if !state.borrow().is_starting() || processor_time() < work_at_heartbeat + MIN_WORK {
-                    continue;
-                }
-            }
+        let has_report = match reports.recv_timeout(2 * INTERVAL) {
+            Ok(()) => true,
+            Err(RecvTimeoutError::Timeout) => false,
             Err(RecvTimeoutError::Disconnected) => return,
+        };
+
+        if has_report {
+            reported_at = Instant::now();
+        } else if reported_at.elapsed() >= BUSY_TIMEOUT || !has_busy_thread() {
+            continue;
         }
-        work_at_heartbeat = processor_time();
-        standby.heartbeat();
+
+        // While the loop is late, the standby process answers Docker and the containers.
+        if has_report || state.borrow().is_starting() {
+            standby.heartbeat();
+        }
+
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
         if has_supervisor && send(libc::STDIN_FILENO, &[0], flags) == Err(Errno::EPIPE) {
             state.send_modify(|state| state.has_lost_supervisor = true);
@@ -121,6 +124,42 @@ fn relay(reports: &Receiver<()>, state: &watch::Sender<State>, standby: &Link) {
     }
 }
 
-fn processor_time() -> Duration {
-    clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
+/// Returns whether another thread of this process is runnable, or waits for a disk (`proc_pid_stat(5)`).
+fn has_busy_thread() -> bool {
+    let own = nix::unistd::gettid().to_string();
+    let threads = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+
+    threads
+        .filter(|thread| thread.file_name() != *own)
+        .filter_map(|thread| fs::read_to_string(thread.path().join("stat")).ok())
+        .any(|stat| {
+            stat.rsplit_once(") ")
+                .is_some_and(|(_, fields)| fields.starts_with(['R', 'D']))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn a_thread_that_computes_counts_as_progress() {
+        let is_done = AtomicBool::new(false);
+
+        let is_busy = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    std::hint::spin_loop();
+                }
+            });
+
+            let is_busy = (0..1000).any(|_| has_busy_thread());
+            is_done.store(true, Ordering::Relaxed);
+            is_busy
+        });
+
+        assert!(is_busy);
+    }
 }

@@ -15,14 +15,16 @@ use weave_client::presence;
 use weave_daemon::store::{self, Store, StoreError};
 use weave_dns_server::server::PORT;
 use weave_doctor::HostFacts;
-use weave_doctor::facts::{Answer, Bridge, CutOff, Data, Disk, FailedAttempt, Holder, PortRules, PortUser};
+use weave_doctor::facts::{
+    Answer, Bridge, CutOff, Data, Disk, FailedAttempt, Holder, PortRules, PortUser, RouteOverlap,
+};
 use weave_endpoints::{Record, Runtime};
 use weave_linux::bridge::{HOST_END, TAP};
 use weave_linux::firewall::{Traffic, blocking_chains, mesh_ports};
 use weave_linux::link::Link;
 use weave_linux::neighbours::{self, SilentNeighbour};
 use weave_linux::process::lock::Lock;
-use weave_linux::{Netlink, overlap, routes, time_limit, underlay};
+use weave_linux::{NetError, Netlink, overlap, routes, time_limit, underlay, unprivileged};
 use weave_operations::container;
 use weave_overlay::fastdp::attach::{self, Hook};
 use weave_types::sources::Sources;
@@ -58,6 +60,7 @@ pub(super) async fn collect(env: &Env) -> Observations {
         is_set_up: weave_client::advice::is_set_up(&env.paths),
         kernel: kernel(),
         no_bpffs: (!in_bpffs(&env.paths.bpf_dir)).then(|| env.paths.bpf_dir.display().to_string()),
+        is_unprivileged: unprivileged::is_container(),
         no_tun: !Path::new("/dev/net/tun").exists(),
         no_portmap: weave_cni::directories::missing_portmap(),
         no_object: crate::build::missing_bpf(),
@@ -119,16 +122,19 @@ pub(super) async fn collect(env: &Env) -> Observations {
         if let Some(ipam) = report.as_ref().and_then(|report| report.ipam.as_ref()) {
             let bridges = own_bridges(env, report.as_ref());
             let ours: Vec<&str> = bridges.iter().map(String::as_str).collect();
-            let overlap_of = async |range: Option<&str>| {
-                let checked = overlap::check_network(&nl, range?.parse().ok()?, &ours).await;
-                checked.err().map(|error| error.to_string())
-            };
-            facts.overlap = overlap_of(Some(&ipam.range)).await;
-            facts.ipv6_overlap = overlap_of(ipam.ipv6_prefix.as_deref()).await;
+            facts.overlap = route_overlap(&nl, Some(&ipam.range), &ours).await;
+            facts.ipv6_overlap = route_overlap(&nl, ipam.ipv6_prefix.as_deref(), &ours).await;
         }
     }
 
     Observations { report, facts }
+}
+
+async fn route_overlap(nl: &Netlink, range: Option<&str>, own_bridges: &[&str]) -> Option<RouteOverlap> {
+    match overlap::check_network(nl, range?.parse().ok()?, own_bridges).await {
+        Err(NetError::NetworkOverlap { network, route }) => Some(RouteOverlap { network, route }),
+        _ => None,
+    }
 }
 
 async fn firewall(facts: &mut HostFacts, env: &Env, nl: &Netlink, links: &[Link], report: Option<&Report>) {

@@ -287,7 +287,7 @@ impl<R: Rng> ResponseBuilder<R> {
             Outcome::Missing if !is_ours => {
                 let forwarders = zone.forwarders_of_docker(wanted, asker);
                 self.bypasses_docker =
-                    forwarders.is_some_and(|servers| outside.is_hosts_only_server(servers));
+                    forwarders.is_some_and(|servers| outside.servers().eq(servers.iter().copied()));
                 Source::OtherServer
             }
             Outcome::NoExit if !is_ours => Source::Nobody,

@@ -51,6 +51,9 @@ pub struct SecondaryClient {
     pub interface: u32,
     /// Address of the same container on a weave network.
     pub weave_address: Ipv4Addr,
+    /// Whether the interface is known to lead to the outside. Docker describes its own networks.
+    #[serde(default)]
+    pub is_exit: bool,
 }
 
 /// Secondary interfaces of attached containers, by their addresses.
@@ -176,6 +179,7 @@ mod tests {
 
         for (address, interface) in secondary {
             let client = SecondaryClient {
+                is_exit: false,
                 interface,
                 weave_address: "10.32.0.9".parse().unwrap(),
             };

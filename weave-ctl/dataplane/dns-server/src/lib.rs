@@ -24,8 +24,7 @@
 //!   another program uses port 53 of an address, the daemon leaves out this address and logs the reason. A host with
 //!   a key binds port 6753 instead, to which stateless rules bring the queries
 //!   (`weave-ctl/dataplane/linux/src/firewall/dns_redirect.rs`).
-//! - **Upstream servers.** The server that answered last is asked first, and the next one if there is no answer
-//!   within 150 ms. If no server is known to work, and every 30 s, the first two are asked at the same time.
+//! - **Upstream servers.** They are asked in their order (`upstream.rs`).
 //!   Identical queries share one answer. Each query is forwarded unchanged with a new ID, from a port that is used
 //!   for at most a second. The answer must match server, ID and question. Answers are cached for their TTL (4 MB in
 //!   total). The cache key is the whole query without ID and letter case, so that options and sizes always match.

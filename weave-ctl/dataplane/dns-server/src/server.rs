@@ -472,6 +472,9 @@ impl Handle {
     /// Sets the addresses that attached containers have besides those of weave.
     pub fn set_secondary_clients(&self, clients: SecondaryClients) {
         if self.0.networks().secondary != clients {
+            let exits = clients.values().filter(|client| client.is_exit);
+            self.0.zone.write().other_exits = exits.map(|client| client.weave_address.into()).collect();
+
             self.0.networks_mut().secondary = clients;
             self.notify_observer();
         }

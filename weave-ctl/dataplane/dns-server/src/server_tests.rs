@@ -396,7 +396,7 @@ fn host_addresses(docker: Option<Ipv4Addr>, exposed: &[SocketAddrV4]) -> HostAdd
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_upstream_server_does_not_delay_clients() {
+async fn the_next_upstream_server_answers_for_a_dead_one() {
     let dead = UpstreamServer::new(loopback(31, 0), silent);
     let live = UpstreamServer::new(loopback(32, dead.address.port()), with_address([192, 0, 2, 32]));
     let (server, _dir) = start_with(&[&dead, &live], TIMEOUT);
@@ -413,13 +413,33 @@ async fn dead_upstream_server_does_not_delay_clients() {
     stream.write_all(&frame(&query("b.example.", 1))).unwrap();
     assert!(address(&read_frame(&mut stream).unwrap()).is_some());
     assert!(live.queried_labels().len() >= 21 && live.queried_labels().contains(&"tcp b".to_owned()));
-    // No client has waited for the dead server, so its thread may not have logged a query yet.
-    let started = std::time::Instant::now();
-    while started.elapsed() < TIMEOUT && dead.queried_labels().is_empty() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
     assert!(!dead.queried_labels().is_empty(), "the dead server was asked too");
     assert_eq!(server.handle().counts().forwarded, 21);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_upstream_server_decides_although_it_is_slower_and_loses_a_query() {
+    let has_lost_one = Arc::new(std::sync::atomic::AtomicBool::new(false));
+    let first = UpstreamServer::new(loopback(41, 0), move |query, _| {
+        if !has_lost_one.swap(true, std::sync::atomic::Ordering::Relaxed) {
+            return Vec::new();
+        }
+
+        std::thread::sleep(Duration::from_millis(200));
+        vec![reply(&query, [192, 0, 2, 41])]
+    });
+    let second = UpstreamServer::new(loopback(42, first.address.port()), with_address([192, 0, 2, 42]));
+    let (server, _dir) = start_with(&[&first, &second], TIMEOUT);
+
+    for id in 0..3 {
+        let answer = resolve(
+            server.handle().address(),
+            &query(&format!("a{id}.corp.example."), id),
+        );
+        assert_eq!(address(&answer), Some([192, 0, 2, 41].into()));
+    }
+
     server.stop().await;
 }
 

@@ -167,12 +167,12 @@ impl OutsideNames {
         names
     }
 
-    /// Returns whether this host has one upstream server, and `servers` is just that one.
-    ///
-    /// Several servers may have different answers. Docker asks them strictly in order, whereas WeaveDNS takes the fastest.
-    pub(crate) fn is_hosts_only_server(&self, servers: &[IpAddr]) -> bool {
-        let own = self.host.iter().flat_map(|host| host.servers());
-        servers.len() == 1 && own.map(|server| server.ip()).eq(servers.iter().copied())
+    /// Returns the addresses of this host's upstream servers, in their order.
+    pub(crate) fn servers(&self) -> impl Iterator<Item = IpAddr> {
+        self.host
+            .iter()
+            .flat_map(|host| host.servers())
+            .map(|server| server.ip())
     }
 
     /// Returns the search list of an asker. Runtimes copy the host's domains, so they stand in for unknown ones.
@@ -280,24 +280,4 @@ pub(crate) async fn addresses(name: &str, upstream: &Upstream) -> Option<BTreeSe
         }
     }
     Some(BTreeSet::new())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::upstream::ServerSource;
-
-    #[test]
-    fn several_servers_are_left_to_docker() {
-        let is_asked_directly = |of_host: &[IpAddr], of_docker: &[IpAddr]| {
-            let servers = ServerSource::Fixed(of_host.iter().map(|ip| (*ip, 53).into()).collect());
-            let host = Upstream::new(servers, Duration::ZERO);
-            OutsideNames::new(Arc::new(host)).is_hosts_only_server(of_docker)
-        };
-        let [first, second] = [1, 2].map(|last| IpAddr::from([192, 0, 2, last]));
-        assert!(is_asked_directly(&[first], &[first]));
-        assert!(!is_asked_directly(&[first], &[second]));
-        assert!(!is_asked_directly(&[first, second], &[first]));
-        assert!(!is_asked_directly(&[first, second], &[first, second]));
-    }
 }

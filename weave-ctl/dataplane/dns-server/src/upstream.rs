@@ -1,9 +1,9 @@
 //! Client for upstream DNS servers: selects servers, retries, and validates responses (control.md 2.4).
 //!
-//! The server that answered last is asked first, and the next one shortly afterwards if no response has arrived. If
-//! no server has answered recently, two are asked at once. So a dead server does not delay clients.
+//! Servers are asked in their order, because often only the first knows a company's internal names. The next one is asked after a
+//! failure, or a wait. For a server that has recently been silent that wait is short, so a dead one barely delays clients.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
@@ -25,14 +25,16 @@ use super::resolv::ResolvConf;
 use super::socket_pool::SocketPool;
 use super::wire::{self, Query, Question, Reader, Transport, rcode};
 
-/// Time after which the next server is asked too.
-const HEDGE_DELAY: Duration = Duration::from_millis(150);
+/// Time that a server has to answer before the next one is asked too.
+const HEAD_START: Duration = Duration::from_secs(2);
+/// The same for a server that has recently been silent. That is enough for a nearby one to show that it is back.
+const SHORT_HEAD_START: Duration = Duration::from_millis(150);
+/// Time for which a silent server gets the short head start.
+const SILENT_FOR: Duration = Duration::from_secs(30);
 /// Time before each repeated query once all servers have been asked, as datagrams may be lost.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of repeated queries.
 const MAX_RETRIES: usize = 2;
-/// Time for which the server that answered last gets a head start of [`HEDGE_DELAY`] over the next server.
-const PREFER_FOR: Duration = Duration::from_secs(30);
 /// Timeout for connecting and sending over TCP.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a UDP response, in bytes.
@@ -66,7 +68,18 @@ pub(crate) struct Upstream {
     sockets: SocketPool,
     started: Instant,
     in_progress: Mutex<HashMap<Key, watch::Receiver<Option<Reply>>>>,
-    preferred: Mutex<Option<(SocketAddr, Instant)>>,
+    /// Servers that a later one has overtaken, with the time of that.
+    silent: Mutex<HashMap<SocketAddr, Instant>>,
+}
+
+/// One transmission of a query.
+#[derive(Clone, Copy)]
+struct Attempt {
+    server: SocketAddr,
+    /// Time until the next attempt.
+    pause: Duration,
+    /// Whether all servers have been asked before.
+    is_retry: bool,
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -92,7 +105,7 @@ impl Upstream {
             sockets,
             started: Instant::now(),
             in_progress: Mutex::default(),
-            preferred: Mutex::default(),
+            silent: Mutex::default(),
         }
     }
 
@@ -200,84 +213,116 @@ impl Upstream {
         (result, None)
     }
 
-    /// Returns the servers in the order of queries, and the delay between the first two.
-    fn order(&self) -> (Vec<SocketAddr>, Duration) {
-        let mut servers = self.servers();
-        let preferred = *lock(&self.preferred);
-        let position = |preferred| servers.iter().position(|server| *server == preferred);
-        let Some((index, since)) = preferred.and_then(|(server, since)| Some((position(server)?, since)))
-        else {
-            return (servers, Duration::ZERO);
-        };
-        servers[..=index].rotate_right(1);
-        let known = since.elapsed() < PREFER_FOR;
-        (servers, if known { HEDGE_DELAY } else { Duration::ZERO })
+    /// Returns the attempts for one query, in their order.
+    fn attempts(&self, transport: Transport) -> VecDeque<Attempt> {
+        let servers = self.servers();
+        let mut silent = lock(&self.silent);
+        silent.retain(|_, since| since.elapsed() < SILENT_FOR);
+
+        // The last server must be reached in time, however short the timeout is.
+        let head_start =
+            HEAD_START.min(self.timeout / u32::try_from(servers.len().max(1)).unwrap_or(u32::MAX));
+        let mut attempts = VecDeque::new();
+
+        for (position, &server) in servers.iter().enumerate() {
+            let pauses = if position + 1 == servers.len() {
+                vec![RETRY_INTERVAL]
+            } else if silent.contains_key(&server) {
+                vec![SHORT_HEAD_START]
+            } else if transport == Transport::Tcp {
+                vec![head_start]
+            } else {
+                // One lost datagram must not pass the query on.
+                vec![head_start / 2; 2]
+            };
+
+            attempts.extend(pauses.into_iter().map(|pause| Attempt {
+                server,
+                pause,
+                is_retry: false,
+            }));
+        }
+
+        // TCP retransmits by itself.
+        if transport == Transport::Udp {
+            attempts.extend(servers.iter().cycle().take(MAX_RETRIES).map(|&server| Attempt {
+                server,
+                pause: RETRY_INTERVAL,
+                is_retry: true,
+            }));
+        }
+
+        attempts
     }
 
-    fn prefer(&self, server: SocketAddr) {
-        let mut preferred = lock(&self.preferred);
-        let same = preferred.is_some_and(|(known, since)| known == server && since.elapsed() < PREFER_FOR);
-        if !same {
-            *preferred = Some((server, Instant::now()));
+    /// Records that a server has answered, although those before it in `unanswered` have not.
+    fn record_answer(&self, server: SocketAddr, unanswered: &[SocketAddr]) {
+        let mut silent = lock(&self.silent);
+        silent.remove(&server);
+
+        for overtaken in unanswered.iter().take_while(|earlier| **earlier != server) {
+            silent.entry(*overtaken).or_insert_with(Instant::now);
         }
+    }
+
+    async fn ask(
+        &self,
+        server: SocketAddr,
+        request: &[u8],
+        transport: Transport,
+    ) -> (SocketAddr, io::Result<Vec<u8>>) {
+        let answer = match transport {
+            Transport::Tcp => query_over_tcp(&self.sockets, server, request).await,
+            Transport::Udp => query_over_udp(&self.sockets, server, request).await,
+        };
+
+        (server, answer)
     }
 
     /// Returns the first conclusive response (see [`is_conclusive`]), or else the first error response, or `None` if no
     /// server answers in time.
     pub(crate) async fn query_servers(&self, request: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let (servers, first_gap) = self.order();
-        let count = servers.len();
-        let mut order = servers.iter().cycle().copied();
-        // TCP retransmits by itself.
-        let mut left = count
-            + if transport == Transport::Tcp || count == 0 {
-                0
-            } else {
-                MAX_RETRIES
-            };
-        let mut asked = 0;
-        let mut error_response: Option<Vec<u8>> = None;
+        let mut attempts = self.attempts(transport);
         let mut running = FuturesUnordered::new();
-        let deadline = tokio::time::Instant::now() + self.timeout;
+        let mut unanswered = Vec::new();
+        let mut error_response = None;
+
         let mut next_at = tokio::time::Instant::now();
-        while left > 0 || !running.is_empty() {
+        let deadline = next_at + self.timeout;
+
+        while !attempts.is_empty() || !running.is_empty() {
             tokio::select! {
                 biased;
                 Some(ended) = running.next() => {
                     let (server, answer): (SocketAddr, io::Result<Vec<u8>>) = ended;
                     if answer.as_deref().is_ok_and(is_conclusive) {
-                        self.prefer(server);
+                        self.record_answer(server, &unanswered);
                         return answer.ok();
                     }
-                    // After a failure the next server is asked at once. Further rounds keep their interval, and end
-                    // once a server has answered.
-                    if asked < count {
-                        next_at = tokio::time::Instant::now();
-                    } else if answer.is_ok() {
-                        left = 0;
+
+                    let is_latest = unanswered.last() == Some(&server);
+                    unanswered.retain(|other| *other != server);
+                    attempts.retain(|attempt| attempt.is_retry || attempt.server != server);
+
+                    // After a failure the next server is asked at once. Retries keep their interval, and end once a server has answered.
+                    match attempts.front() {
+                        Some(next) if !next.is_retry && is_latest => next_at = tokio::time::Instant::now(),
+                        Some(next) if next.is_retry && answer.is_ok() => attempts.clear(),
+                        _ => {}
                     }
                     error_response = error_response.or(answer.ok());
                 }
-                () = wait_until(next_at), if left > 0 => {
-                    let Some(server) = order.next() else { break };
-                    running.push(async move {
-                        let answer = match transport {
-                            Transport::Tcp => query_over_tcp(&self.sockets, server, request).await,
-                            Transport::Udp => query_over_udp(&self.sockets, server, request).await,
-                        };
-                        (server, answer)
-                    });
-                    asked += 1;
-                    left -= 1;
-                    next_at += match asked {
-                        1 if count > 1 => first_gap,
-                        _ if asked < count => HEDGE_DELAY,
-                        _ => RETRY_INTERVAL,
-                    };
+                () = wait_until(next_at), if !attempts.is_empty() => {
+                    let Some(attempt) = attempts.pop_front() else { break };
+
+                    running.push(self.ask(attempt.server, request, transport));
+                    unanswered.push(attempt.server);
+                    next_at += attempt.pause;
                 }
                 () = tokio::time::sleep_until(deadline) => break,
             }
         }
+
         error_response
     }
 }

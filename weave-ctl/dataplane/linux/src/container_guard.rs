@@ -12,7 +12,7 @@ use weave_types::EMBEDDED_DNS;
 use crate::firewall::nft;
 use crate::nfnetlink::kernel::{self, EQUAL, META_FAMILY, NOT_EQUAL};
 use crate::nfnetlink::{self, accept, compare, discard, load, message, meta, nested, nfta, number, text};
-use crate::omissions::Function;
+use crate::problems::Feature;
 use crate::{NetError, Netlink, Netns, namespaces, plugin_pair, secondary};
 
 const TABLE: &str = "weave-guard";
@@ -22,7 +22,7 @@ const MAX_INTERFACES: usize = 100;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
 /// Function of having the table exactly while the container has rules.
-pub const FUNCTION: Function = Function {
+pub const FEATURE: Feature = Feature {
     effect: "interfaces that Docker adds later may be open or closed regardless of network policy",
     advice: "check that the kernel has nftables, and restart the container",
 };

@@ -8,10 +8,10 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use super::container_file;
-use crate::omissions::Function;
+use crate::problems::Feature;
 
 /// Function of having the weave addresses in the file.
-pub const FUNCTION: Function = Function {
+pub const FEATURE: Feature = Feature {
     effect: "the host name may not resolve to the weave address",
     advice: "let weave write to Docker's data directory, and restart the container",
 };

@@ -9,70 +9,105 @@ use weave_types::address::IpNetwork;
 
 use super::{NetError, Netlink, underlay};
 
-/// Returns the destinations of the routes in the main table that have the family of `like`, without the default route
-/// and without routes through the devices in `ignore` or the gateways of named networks.
-async fn host_routes(nl: &Netlink, like: IpNetwork, ignore: &[&str]) -> Result<Vec<IpNetwork>, NetError> {
+/// Shortest prefix of a route that leads to a particular network. VPNs split their default route into shorter ones.
+const MIN_SPECIFIC_PREFIX: u8 = 8;
+
+/// Returns the routes in the main table that have the family of `like`, without those through the devices in `ignore` or the
+/// gateways of named networks.
+async fn foreign_routes(
+    nl: &Netlink,
+    like: IpNetwork,
+    ignore: &[&str],
+) -> Result<Vec<RouteMessage>, NetError> {
     let mut ignored = Vec::new();
     for name in ignore {
         ignored.extend(nl.find_link(name).await?.map(|link| link.index));
     }
-    ignored.extend(
-        nl.links_where(|link| link.is_gateway)
-            .await?
-            .iter()
-            .map(|link| link.index),
-    );
 
-    let routes = nl.routes(like.ip(), RouteHeader::RT_TABLE_MAIN).await?;
-    Ok(routes
-        .iter()
-        .filter_map(|route| destination(route, &ignored))
-        .collect())
+    let gateways = nl.links_where(|link| link.is_gateway).await?;
+    ignored.extend(gateways.iter().map(|link| link.index));
+
+    let mut routes = nl.routes(like.ip(), RouteHeader::RT_TABLE_MAIN).await?;
+    routes.retain(|route| !is_ignored(route, &ignored));
+
+    Ok(routes)
 }
 
-fn destination(route: &RouteMessage, ignored: &[u32]) -> Option<IpNetwork> {
-    let through_ours = |a: &RouteAttribute| matches!(a, RouteAttribute::Oif(oif) if ignored.contains(oif));
+fn is_ignored(route: &RouteMessage, interfaces: &[u32]) -> bool {
     // Many hosts have an `unreachable` route for all unique local addresses (RFC 4193 section 4.3), which cannot
     // conflict.
     let leads_nowhere =
         route.header.address_family == AddressFamily::Inet6 && route.header.kind != RouteType::Unicast;
-    if leads_nowhere || route.attributes.iter().any(through_ours) {
-        return None;
-    }
+
+    leads_nowhere
+        || interfaces
+            .iter()
+            .any(|index| route.attributes.contains(&RouteAttribute::Oif(*index)))
+}
+
+/// Returns the destinations of the [`foreign_routes`], without default routes.
+async fn host_routes(nl: &Netlink, like: IpNetwork, ignore: &[&str]) -> Result<Vec<IpNetwork>, NetError> {
+    let routes = foreign_routes(nl, like, ignore).await?;
+
+    Ok(routes.iter().filter_map(destination).collect())
+}
+
+fn destination(route: &RouteMessage) -> Option<IpNetwork> {
+    let prefix = route.header.destination_prefix_length;
+
     route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(address) => {
-            IpNetwork::new(underlay::ip(address)?, route.header.destination_prefix_length).ok()
+        RouteAttribute::Destination(address) if prefix >= MIN_SPECIFIC_PREFIX => {
+            IpNetwork::new(underlay::ip(address)?, prefix).ok()
         }
         _ => None,
     })
 }
 
-/// Returns an error if an allocation range overlaps a route of the host. Routes through the devices in `ignore` are
-/// allowed.
+fn router(route: &RouteMessage) -> Option<IpNetwork> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Gateway(address) => underlay::ip(address).map(IpNetwork::from),
+        _ => None,
+    })
+}
+
+/// Returns an error if an allocation range would hide a destination of the host: a network that it has a route to, or a router.
+/// Routes through the devices in `ignore` are allowed.
+///
+/// A wider route, such as a VPN's for 10.0.0.0/8, doesn't show that anything uses the range, and so is no conflict.
 ///
 /// # Errors
-/// [`NetError::NetworkOverlap`] with the first such route. Also fails if the routes cannot be listed.
+/// [`NetError::NetworkOverlap`] with the first such destination. Also fails if the routes cannot be listed.
 pub async fn check_network(nl: &Netlink, network: IpNetwork, ignore: &[&str]) -> Result<(), NetError> {
-    let mut routes = host_routes(nl, network, ignore).await?.into_iter();
-    match routes.find(|route| network.contains(route.ip()) || route.contains(network.network())) {
+    let routes = foreign_routes(nl, network, ignore).await?;
+    let mut destinations = routes
+        .iter()
+        .filter_map(destination)
+        .chain(routes.iter().filter_map(router));
+
+    match destinations.find(|route| route.prefix() >= network.prefix() && network.contains(route.ip())) {
         Some(route) => Err(NetError::NetworkOverlap { network, route }),
         None => Ok(()),
     }
 }
 
 /// Returns an error if an address given by the user is within a route of the host. An address without host bits is
-/// checked as a network, as in [`check_network`].
+/// also checked as a network, as in [`check_network`].
 ///
 /// # Errors
-/// [`NetError::AddressOverlap`] with the first such route, or an error of [`check_network`].
+/// [`NetError::AddressOverlap`] or [`NetError::NetworkOverlap`] with the first such route. Also fails if the routes cannot be
+/// listed.
 pub async fn check_address(nl: &Netlink, given: IpNetwork, ignore: &[&str]) -> Result<(), NetError> {
     let address = given.ip();
-    if given.network() == address {
-        return check_network(nl, given, ignore).await;
-    }
-    let mut routes = host_routes(nl, given, ignore).await?.into_iter();
-    match routes.find(|route| route.contains(address)) {
+    let is_network = given.network() == address;
+
+    let routes = host_routes(nl, given, ignore).await?;
+    match routes.into_iter().find(|route| route.contains(address)) {
+        Some(route) if is_network => Err(NetError::NetworkOverlap {
+            network: given,
+            route,
+        }),
         Some(route) => Err(NetError::AddressOverlap { address, route }),
+        None if is_network => check_network(nl, given, ignore).await,
         None => Ok(()),
     }
 }
@@ -127,6 +162,9 @@ mod tests {
             "addr add 10.32.0.1/12 dev weave",
             "route add 10.50.0.0/16 via 192.168.7.1",
             "route add default via 192.168.7.1",
+            "route add 0.0.0.0/1 dev x",
+            "route add 128.0.0.0/1 dev x",
+            "route add 172.16.0.0/12 dev x",
             "addr add fd07::2/64 dev eth0 nodad",
             "addr add fd77::1/64 dev weave nodad",
             "route add default via fd07::1",
@@ -148,13 +186,13 @@ mod tests {
             network("10.48.0.0/12").await,
             text("10.48.0.0/12", "10.50.0.0/16")
         );
+        assert_eq!(network("172.20.0.0/16").await, Ok(()), "a wider route");
         assert_eq!(
-            network("192.168.7.128/25").await,
-            text("192.168.7.128/25", "192.168.7.0/24")
+            network("192.168.7.0/25").await,
+            text("192.168.7.0/25", "192.168.7.1/32")
         );
         assert_eq!(network("fd77::/64").await, Ok(()));
         assert_eq!(network("fd07::/48").await, text("fd07::/48", "fd07::/64"));
-        assert_eq!(network("fd07::1:0/112").await, text("fd07::1:0/112", "fd07::/64"));
         let address = |text: &'static str| {
             let nl = nl.clone();
             async move {

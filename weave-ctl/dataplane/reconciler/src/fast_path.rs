@@ -10,7 +10,7 @@ use weave_linux::bridge::{self, PortFlags, VxlanRole};
 use weave_linux::link::Link;
 use weave_linux::openvswitch::devices::DATAPATH;
 use weave_linux::openvswitch::{Client, devices};
-use weave_linux::{Netlink, bridge_check};
+use weave_linux::{Netlink, bridge_check, unprivileged};
 use weave_node::Input;
 use weave_node_handle::NodeHandle;
 use weave_overlay::backend::Backend;
@@ -218,6 +218,10 @@ impl Start<'_> {
 }
 
 fn load_programs(config: &Config) -> Result<Datapath> {
+    if unprivileged::is_container() {
+        return Err(anyhow!(unprivileged::NO_BPF));
+    }
+
     let host_nat = if config.is_kubernetes {
         HostNat::On
     } else {

@@ -126,6 +126,18 @@ impl HostHandle {
         self.0.ask(Command::Settle).await
     }
 
+    /// Checks that containers of this host can be on a named network.
+    ///
+    /// # Errors
+    /// Fails if the host has no BPF, or the daemon stops.
+    pub async fn check_isolation(&self) -> Result<(), RequestError> {
+        let checked = self.0.ask(Command::CheckIsolation).await?;
+
+        checked.map_err(|why| {
+            RequestError::BadRequest(format!("this host can have only the default network: {why}"))
+        })
+    }
+
     /// Disconnects the containers of an ephemeral host, for as long as this daemon runs.
     ///
     /// # Errors

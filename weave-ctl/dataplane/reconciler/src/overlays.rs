@@ -10,7 +10,7 @@ use weave_common::NextHop;
 use weave_linux::bridge::{self, PortFlags, TAP};
 use weave_linux::link::Link;
 use weave_linux::openvswitch::devices;
-use weave_linux::{Mac, NetError, Netlink, migration};
+use weave_linux::{Mac, NetError, Netlink, migration, unprivileged};
 use weave_node::Input;
 use weave_node_handle::NodeHandle;
 use weave_overlay::fastdp::attach::{self, Hook, Mode, PRIORITY};
@@ -97,6 +97,12 @@ impl Overlays {
             .await
             .map_err(|error| one_line(&error));
         match (&fastdp, &sleeve) {
+            (Err(_), Err(sleeve)) if unprivileged::is_container() => {
+                bail!(
+                    "weave can't carry traffic on this host: {sleeve}. To fix that, {}",
+                    unprivileged::ADD_TUN
+                )
+            }
             (Err(fastdp), Err(sleeve)) => bail!(
                 "no overlay works on this host. Fast path: {fastdp}. Sleeve: {sleeve}. Launch as root, or in a \
                  container with --privileged --net=host"

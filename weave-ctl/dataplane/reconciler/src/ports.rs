@@ -12,7 +12,7 @@ use weave_linux::bridge_check::{self, NOT_IN_BRIDGE};
 use weave_linux::identity::Identity;
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
-use weave_linux::omissions::Function;
+use weave_linux::problems::Feature;
 use weave_linux::{Mac, NetError, expose, ps};
 use weave_node::Input;
 use weave_node::policy::{FreeSources, PolicyInput, PortChange, PortInfo, Sender};
@@ -242,7 +242,7 @@ pub(crate) async fn find_attached(host: Arc<Shared>) {
     host.node.tell(Input::Attached(found.unwrap_or_default())).await;
 }
 
-const SOURCE_CHECK: Function = Function {
+const SOURCE_CHECK: Feature = Feature {
     effect: "source addresses are not checked, and traffic bypasses the fast path",
     advice: "fix the error above; the daemon keeps trying",
 };

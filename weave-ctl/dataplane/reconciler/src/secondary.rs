@@ -13,7 +13,7 @@ use weave_linux::identity::Identity;
 use weave_linux::link::Link;
 use weave_linux::marks::Mark;
 use weave_linux::named_bridge::veth;
-use weave_linux::omissions::Function;
+use weave_linux::problems::Feature;
 use weave_linux::secondary::{self, End, Interface};
 use weave_linux::{NetError, gwbridge};
 use weave_node::Input;
@@ -31,12 +31,12 @@ use crate::overlays::Overlays;
 const MIN_LIST_INTERVAL: Duration = Duration::from_secs(15);
 const MAX_LIST_INTERVAL: Duration = Duration::from_secs(60);
 
-const FLOW_COUNTS: Function = Function {
+const FLOW_COUNTS: Feature = Feature {
     effect: "'weave flows' misses the traffic on an interface that weave has not made",
     advice: "weave restart",
 };
 
-const SOURCE_CHECK: Function = Function {
+const SOURCE_CHECK: Feature = Feature {
     effect: "source addresses on docker_gwbridge are not checked",
     advice: "fix the error above; the daemon keeps trying",
 };

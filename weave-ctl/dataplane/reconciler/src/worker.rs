@@ -91,6 +91,8 @@ pub(crate) enum Command {
     Allowed,
     AddressUse(AddressUse),
     GiveUpLease(oneshot::Sender<anyhow::Result<()>>),
+    /// Answers whether this host can keep named networks apart, or else why not.
+    CheckIsolation(oneshot::Sender<Result<(), String>>),
     Settle(oneshot::Sender<()>),
     Report(Arc<NodeReport>, oneshot::Sender<Report>),
     /// Ends the worker. With `true`, the kernel keeps forwarding.
@@ -303,6 +305,10 @@ impl Worker {
                 self.ports.lease.give_up();
                 let written = self.ports.lease.write(&mut self.overlays);
                 drop(answer.send(written.and(self.ports.close_forbidden(host).await)));
+            }
+            Command::CheckIsolation(answer) => {
+                self.overlays.load_port_programs(&host.config);
+                let _ = answer.send(self.overlays.port_programs().map(drop).map_err(str::to_owned));
             }
             Command::Settle(answer) => drop(answer.send(())),
             Command::Report(report, answer) => {

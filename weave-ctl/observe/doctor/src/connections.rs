@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use weave_api_types::{Attempt, Connection, State};
 use weave_types::connection::ErrorKind;
 
-use super::ring::{CHECK_THIS_HOST, REMOVE_IF_GONE};
+use super::ring::CHECK_THIS_HOST;
 use super::{Code, Finding, Fix, Severity, View, list, seconds};
 
 /// Time in seconds after which a connection without a working overlay is reported.
@@ -110,7 +110,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             lost.run(CHECK_THIS_HOST)
                 .run("check that weave runs on those hosts, and that this host can reach them over the network")
                 .run("weave connect ADDR, if they have new addresses")
-                .run(REMOVE_IF_GONE)
+                .run(format!("only if a host is gone for good: {}", view.removal_command()))
         } else {
             lost.run("fix target-unreachable first: hosts behind NAT may need that host to find each other, or to relay")
         });
@@ -126,7 +126,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         found.push(
             Finding::note(Code::PeerNotAnswering, what)
                 .about(lost_peers)
-                .run("weave rmpeer NAME, if one will not return")
+                .run(format!("if one will not return: {}", view.removal_command()))
                 .temporary(),
         );
     }
@@ -143,12 +143,18 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
             None => targets.keys().copied().collect(),
         };
         let shown = list(&Vec::from_iter(targets.values().cloned()));
+        let given: BTreeSet<String> = targets
+            .keys()
+            .filter_map(|address| view.target(address))
+            .collect();
+        let given: Vec<String> = given.into_iter().collect();
+
         found.push(
             Finding::new(severity, Code::TargetUnreachable, format!("{shown}: {error}"))
                 .about(subjects)
                 .why("this host cannot connect to a peer that was given at its start or to 'weave connect'")
                 .run("start weave on that host, or allow TCP connections to it in the firewalls")
-                .run("weave forget TARGET, if it will not return"),
+                .run(format!("weave forget {}, if it will not return", given.join(" "))),
         );
     }
     found
@@ -214,7 +220,7 @@ fn refusal(view: &View<'_>, connection: &Connection, attempt: &Attempt) -> Optio
     let password_differs = |why| {
         Finding::problem(Code::PasswordDiffers, &text)
             .why(why)
-            .run("launch all hosts with the same WEAVE_PASSWORD, --password or --password-file")
+            .run("weave stop && weave launch --resume --password-file FILE, on the host with the wrong password; FILE has that of the others")
     };
     let finding = match attempt.code {
         ErrorKind::Ourself => {

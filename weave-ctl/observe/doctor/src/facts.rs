@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_linux::firewall::blocking_chains::BlockingChain;
+use weave_types::address::IpNetwork;
 
 /// Descriptors that the daemon needs beyond those that it keeps open, for example to load BPF programs.
 const SPARE_FILES: u64 = 64;
@@ -37,6 +38,8 @@ pub struct HostFacts {
     pub kernel: Option<(u32, u32)>,
     /// Directory for BPF pins, if no BPF file system is available for it.
     pub no_bpffs: Option<String>,
+    /// Whether the host is an unprivileged container, as in LXC.
+    pub is_unprivileged: bool,
     /// Whether `/dev/net/tun` is missing.
     pub no_tun: bool,
     /// Whether the CNI plugin `portmap` is missing, although the network configuration names it.
@@ -67,10 +70,10 @@ pub struct HostFacts {
     pub blocking_chains: Vec<BlockingChain>,
     /// Firewall chains and tc filters of other programs that are meant to see packets which now skip them.
     pub skipped: Vec<String>,
-    /// Message about an overlap of the allocation range with the host's routes.
-    pub overlap: Option<String>,
-    /// Message about an overlap of the containers' IPv6 prefix with the host's routes.
-    pub ipv6_overlap: Option<String>,
+    /// Overlap of the allocation range with the host's routes.
+    pub overlap: Option<RouteOverlap>,
+    /// Overlap of the containers' IPv6 prefix with the host's routes.
+    pub ipv6_overlap: Option<RouteOverlap>,
     /// Disk of the data directory.
     pub disk: Option<Disk>,
     /// Resolved addresses of the targets that are names.
@@ -83,6 +86,13 @@ impl HostFacts {
         self.open_files
             .is_some_and(|(open, limit)| open + SPARE_FILES > limit)
     }
+}
+
+/// Route of the host that leads into the containers' range.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RouteOverlap {
+    pub network: IpNetwork,
+    pub route: IpNetwork,
 }
 
 /// Container that has an address.

@@ -3,8 +3,9 @@
 use weave_api_types::{Repairs, Report};
 use weave_linux::bridge::TAP;
 use weave_linux::firewall::blocking_chains::BlockingChain;
+use weave_linux::unprivileged;
 
-use super::facts::PortRules;
+use super::facts::{PortRules, RouteOverlap};
 use super::{Code, Finding, Fix, HostFacts, list, seconds};
 
 /// Oldest supported kernel for the fast path.
@@ -60,13 +61,19 @@ pub(super) fn check(report: Option<&Report>, facts: &HostFacts) -> Vec<Finding> 
         (&facts.overlap, "--ipalloc-range"),
         (&facts.ipv6_overlap, "--ipalloc-range6"),
     ] {
-        let Some(overlap) = overlap else { continue };
+        let Some(RouteOverlap { network, route }) = overlap else {
+            continue;
+        };
         found.push(
-            Finding::warning(Code::RouteOverlap, overlap.clone())
-                .why("containers may have the same addresses as hosts outside the network")
-                .run(format!(
-                    "remove the route, or choose a different {option} on all hosts"
-                )),
+            Finding::warning(
+                Code::RouteOverlap,
+                format!("Network {network} overlaps with existing route {route} on host"),
+            )
+            .why("containers may have the same addresses as hosts outside the network")
+            .run(format!(
+                "ip route delete {route}, if this host doesn't need that route"
+            ))
+            .run(format!("or create the cluster anew, with another {option}")),
         );
     }
     if let Some(disk) = facts.disk.as_ref().filter(|disk| disk.free < LOW_DISK) {
@@ -191,7 +198,9 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
                 .run("update the kernel"),
         );
     }
-    if let Some(dir) = &facts.no_bpffs {
+    if facts.is_unprivileged {
+        found.push(Finding::note(Code::NoFastPath, unprivileged::NO_BPF));
+    } else if let Some(dir) = &facts.no_bpffs {
         found.push(
             Finding::warning(Code::NoBpffs, format!("{dir} is not in a BPF file system"))
                 .why("without it traffic goes through Open vSwitch or userspace, which are slower")
@@ -202,7 +211,7 @@ fn kernel(report: Option<&Report>, facts: &HostFacts, found: &mut Vec<Finding>) 
         found.push(
             Finding::warning(Code::NoTun, "there is no /dev/net/tun")
                 .why("without it the fallback overlay, sleeve, does not work: peers that the fast path cannot reach are disconnected")
-                .run("modprobe tun"),
+                .run(if facts.is_unprivileged { unprivileged::ADD_TUN } else { "modprobe tun" }),
         );
     }
     if let Some(why) = &facts.no_object {

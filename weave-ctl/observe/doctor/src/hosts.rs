@@ -1,6 +1,7 @@
 //! Checks of a cluster with host keys.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 
 use weave_api_types::hosts::{Cluster, LeaseStatus, Role};
 
@@ -9,7 +10,8 @@ use super::{Code, Finding, View, list, seconds};
 /// Time in seconds that a new daemon may take to get a lease.
 const FIRST_LEASE: u64 = 10;
 
-pub(super) const RESTART_EARLIER_CONTAINERS: &str = "restart the containers that ran before this host joined, as their addresses may belong to a revoked host";
+pub(super) const RESTART_EARLIER_CONTAINERS: &str =
+    "restart the containers that ran before this host joined, as their addresses belong to a revoked host";
 
 impl View<'_> {
     /// Returns whether the roster has a host with this peer name, and all such hosts have one of these roles.
@@ -28,6 +30,31 @@ impl View<'_> {
         let entries = self.report.ipam.iter().flat_map(|ipam| &ipam.entries);
         let revoked = entries.filter(|entry| !entry.is_known_peer && self.is_revoked(&entry.peer));
         revoked.map(|entry| entry.size).sum()
+    }
+
+    /// Returns whether an address is in space that an admin has yet to take over from a revoked host.
+    pub(super) fn is_of_revoked_host(&self, address: IpAddr) -> bool {
+        let IpAddr::V4(address) = address else {
+            return false;
+        };
+        let mut entries = self.report.ipam.iter().flat_map(|ipam| &ipam.entries);
+
+        entries.any(|entry| {
+            let offset = entry
+                .token
+                .parse()
+                .ok()
+                .and_then(|start: Ipv4Addr| address.to_bits().checked_sub(start.to_bits()));
+            offset.is_some_and(|offset| u64::from(offset) < entry.size) && self.is_revoked(&entry.peer)
+        })
+    }
+
+    /// Returns the command that removes a host from this kind of cluster, with a placeholder for its name.
+    pub(super) fn removal_command(&self) -> &'static str {
+        match self.report.cluster {
+            Some(_) => "weave revoke NAME, on an admin",
+            None => "weave rmpeer NAME, on exactly one host",
+        }
     }
 
     /// Returns whether a peer's absence is no fault, as it is revoked or ephemeral.
@@ -73,13 +100,18 @@ fn missing_grants(view: &View<'_>, cluster: &Cluster) -> Option<Finding> {
         format!("other hosts {verb} {}", list(&Vec::from_iter(what))),
     )
     .why("a member may use only its own addresses, names without dots, and the projects of its scope; an admin can name any address with 'weave dns-add'");
+
     // A grant would outlast this cause.
-    if view.addresses_of_revoked_hosts() > 0 {
-        finding = finding.run(RESTART_EARLIER_CONTAINERS);
+    let mut holders = view.facts.holders.keys();
+    if holders.any(|address| view.is_of_revoked_host(*address)) {
+        return Some(finding.run(RESTART_EARLIER_CONTAINERS));
     }
-    Some(commands.into_iter().fold(finding, |finding, command| {
-        finding.run(format!("on an admin: {command}"))
-    }))
+
+    for command in commands {
+        finding = finding.run(format!("on an admin: {command}"));
+    }
+
+    Some(finding)
 }
 
 /// Reports the admins that are unreachable although other hosts have leases from them. Those hosts report that themselves.

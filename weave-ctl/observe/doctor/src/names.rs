@@ -110,15 +110,26 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         found.push(finding);
     }
     for (nick, names) in &view.names.shared {
-        let count = names.len();
+        // A host that has joined again has the nickname of its revoked predecessor.
+        let count = names.iter().filter(|name| !view.is_revoked(name)).count();
+        if count < 2 {
+            continue;
+        }
+
         let names = list(&Vec::from_iter(names.iter().cloned()));
         let what = format!("the nickname {nick} belongs to {count} peers: {names}");
-        found.push(
-            Finding::warning(Code::DuplicateNickname, what)
+        let finding = Finding::warning(Code::DuplicateNickname, what);
+
+        found.push(match view.report.cluster {
+            Some(_) => finding
+                .why("commands that are given this nickname ask for a key instead")
+                .run("weave revoke KEY, on an admin, if 'weave hosts' shows that one of them is gone")
+                .run("otherwise, on all of these hosts but one: 'weave reset', and 'weave join --nickname OTHER' with a new token"),
+            None => finding
                 .why("a command that is given this nickname may affect the wrong peer")
-                .run("give 'weave rmpeer' the internal name, as listed above, instead of the nickname")
-                .run("weave options set --nickname OTHER, on all of these hosts but one"),
-        );
+                .run("weave options set --nickname OTHER, on all of these hosts but one")
+                .run("until then, give 'weave rmpeer' the internal name, as listed above"),
+        });
     }
     let mut ids: BTreeMap<u16, Vec<String>> = BTreeMap::new();
     // Zero is skipped, because the report also uses it for peers without a short ID.

@@ -4,20 +4,17 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_api_types::hosts::Role;
 use weave_api_types::{Ipam, Paxos};
 use weave_ipam::operations::EXPOSE;
 
 use super::{Code, Finding, Fix, View, list, seconds};
 
 /// Advice for a host that should be reachable.
-const BRING_BACK: &str = "to bring a host back: start weave there, allow TCP connections to it in the firewalls, or give its new address to 'weave connect'";
+const BRING_BACK: &str = "if weave runs there, allow TCP connections to it in the firewalls, or give its new address to 'weave connect'";
 
 /// First advice for a host without any connection, which may itself be at fault.
 pub(super) const CHECK_THIS_HOST: &str = "check this host first: its network and firewall, 'host' and 'port' in 'weave options', and the errors in 'weave status connections'";
-/// Last advice for such a host. Removing a peer that still runs leads to duplicate addresses.
-pub(super) const REMOVE_IF_GONE: &str =
-    "only after you have confirmed that a host is gone for good: weave rmpeer NAME, on exactly one host";
-
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(ipam) = &view.report.ipam {
@@ -101,6 +98,35 @@ fn lost_addresses(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
 }
 
 impl View<'_> {
+    /// Returns the step that removes a host for good. That leads to duplicate addresses if it still runs.
+    pub(super) fn removal(&self, peer: &str) -> String {
+        let name = self.names.argument(peer);
+        let Some(cluster) = &self.report.cluster else {
+            return format!("weave rmpeer {name}, on exactly one host, if it is gone for good");
+        };
+
+        let admins = cluster
+            .hosts
+            .iter()
+            .filter(|host| host.role == Role::Admin && host.name != peer);
+        match admins.min_by_key(|host| host.last_seen_seconds.unwrap_or(u64::MAX)) {
+            Some(admin) => format!(
+                "weave revoke {name}, on {}, if it is gone for good",
+                admin.nick_name
+            ),
+            None => format!(
+                "if {name}, the only admin, is gone for good: restore its backup, or run 'weave recover' with the recovery key, and then 'weave revoke {name}'"
+            ),
+        }
+    }
+
+    /// As [`Self::removal`], for the first few of these hosts.
+    pub(super) fn removals<'a>(&self, peers: impl Iterator<Item = &'a str>) -> Vec<String> {
+        const MAX_STEPS: usize = 3;
+
+        peers.take(MAX_STEPS).map(|peer| self.removal(peer)).collect()
+    }
+
     /// Returns whether this neighbour is a Weave Net peer.
     fn is_weave_net(&self, peer: &str) -> bool {
         self.remotes()
@@ -157,16 +183,6 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
     if unreachable.is_empty() {
         return;
     }
-    let remove = |name: &str| {
-        let name = view.names.argument(name);
-        if view.report.cluster.is_none() {
-            return format!("weave rmpeer {name}, on exactly one host, if it will not return");
-        }
-        format!(
-            "weave rmpeer {name}, on exactly one admin, if it will not return; 'weave revoke' also withdraws its key. If it was \
-             the only admin, restore its backup or run 'weave recover'"
-        )
-    };
     let is_isolated = !view.report.router.has_connection();
     let total = ipam.range_num_ips.max(1);
     if unreachable.len() == owner_count(ipam) {
@@ -177,11 +193,11 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             .why("no addresses can be allocated on this host");
         let connect = "weave connect ADDRESS, if one of them is running";
         if is_isolated {
-            finding = finding.run(CHECK_THIS_HOST).run(connect).run(REMOVE_IF_GONE);
-        } else {
-            finding = finding.run(connect);
-            finding.run.extend(unreachable.keys().copied().map(remove));
+            finding = finding.run(CHECK_THIS_HOST);
         }
+
+        finding = finding.run(connect);
+        finding.run.extend(view.removals(unreachable.keys().copied()));
         found.push(finding);
         return;
     }
@@ -191,14 +207,15 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             unreachable.keys().map(|name| view.names.display(name)),
         ));
         let what = format!("this host has no connection, and so reaches none of {names}");
-        return found.push(
-            Finding::problem(Code::OwnerUnreachable, what)
-                .about(unreachable.keys())
-                .why("they may be running: the fault can be on this host, and hosts behind NAT may need one with an open port to find each other, or to relay")
-                .run(CHECK_THIS_HOST)
-                .run(BRING_BACK)
-                .run(REMOVE_IF_GONE),
-        );
+        let mut finding = Finding::problem(Code::OwnerUnreachable, what)
+            .about(unreachable.keys())
+            .why("they may be running: the fault can be on this host, and hosts behind NAT may need one with an open port to find each other, or to relay")
+            .run(CHECK_THIS_HOST)
+            .run("weave launch --resume, on a host on which weave has stopped")
+            .run(BRING_BACK);
+        finding.run.extend(view.removals(unreachable.keys().copied()));
+
+        return found.push(finding);
     }
     for (name, (size, since)) in unreachable {
         let since = since.map(|s| format!(" for {}", seconds(s))).unwrap_or_default();
@@ -211,11 +228,11 @@ fn unreachable_owners(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
             Finding::warning(Code::OwnerUnreachable, what)
                 .about([name])
                 .why("other hosts cannot use these addresses until the peer returns or is removed")
-                .run(remove(name))
+                .run(format!(
+                    "weave launch --resume, on {shown}, if weave has stopped there"
+                ))
                 .run(BRING_BACK)
-                .run(
-                    "hosts that join with a token from 'weave invite --ephemeral' are removed by themselves",
-                ),
+                .run(view.removal(name)),
         );
     }
 }

@@ -102,7 +102,10 @@ fn free_space(view: &View<'_>, ipam: &Ipam, found: &mut Vec<Finding>) {
         finding
             .why("without free addresses, new containers wait forever")
             .run("remove containers that are not needed; weave ls lists them")
-            .run("weave rmpeer NAME, for hosts that will not return, to use their addresses")
+            .run(format!(
+                "to use the addresses of a host that will not return: {}",
+                view.removal_command()
+            ))
             .run("or change to a larger --ipalloc-range, on all hosts at the same time"),
     );
 }

@@ -359,7 +359,8 @@ fn each_fault_of_the_host_gives_its_finding() {
          &["vethwepl12"]),
         ("container-detached", Problem, |f| f.cut_off.push(CutOff { container: "netns:a".to_owned(), subnet: String::new(), port: "vethwepl12".to_owned() }),
          &["netns:a has no route", "ip link delete vethwepl12"]),
-        ("route-overlap", Warning, |f| f.overlap = Some("Network a overlaps b".to_owned()), &["overlaps"]),
+        ("route-overlap", Warning, |f| f.overlap = Some(facts::RouteOverlap { network: "10.32.0.0/12".parse().unwrap(), route: "10.33.0.0/16".parse().unwrap() }),
+         &["overlaps", "ip route delete 10.33.0.0/16"]),
         ("disk-full", Warning, |f| f.disk.as_mut().unwrap().free = 10 << 20, &["10 MB of 2048 MB"]),
         ("no-fence", Warning, |f| f.port_rules = PortRules::Absent, &["nftables"]),
         ("fenced-off", Note, |f| f.port_rules = PortRules::Dropped(7), &["7 packets", "--peers-behind"]),
@@ -509,7 +510,11 @@ fn commands_avoid_ambiguous_nicknames() {
         "{found:#?}"
     );
     assert!(
-        found[0].run[0].starts_with(&format!("weave rmpeer {THREE}")),
+        found[0]
+            .run
+            .last()
+            .unwrap()
+            .starts_with(&format!("weave rmpeer {THREE}")),
         "{found:#?}"
     );
 }
@@ -848,7 +853,7 @@ fn an_isolated_host_suspects_itself_first() {
         let finding = found.iter().find(|finding| finding.id == code).unwrap();
         assert_eq!(finding.severity, Severity::Problem);
         assert_eq!(finding.run[0], ring::CHECK_THIS_HOST);
-        assert_eq!(finding.run.last().unwrap(), ring::REMOVE_IF_GONE);
+        assert!(finding.run.last().unwrap().contains("gone for good"));
         assert!(finding.follows_from.is_empty(), "{finding:?}");
     }
 }
@@ -906,13 +911,19 @@ fn a_grant_is_not_the_first_advice_while_a_revoked_host_has_addresses() {
         let two = json!({"NickName": "two", "Name": TWO, "Key": "", "Role": role, "Addresses": []});
         let refused = json!({"Command": "grant", "What": "the address 10.32.4.1"});
         let cluster = json!({"Fingerprint": "", "Key": "", "Locked": true, "Warnings": [], "Hosts": [two], "Refused": [refused]});
-        let found = with(
-            &[
-                ("/IPAM/Entries/1/IsKnownPeer", json!(false)),
-                ("/Cluster", cluster),
-            ],
-            &host(),
-        );
+
+        let mut facts = host();
+        let holder = facts::Holder {
+            name: "web".to_owned(),
+            needs_restart: true,
+        };
+        facts.holders.insert([10, 32, 4, 1].into(), holder);
+
+        let changes = [
+            ("/IPAM/Entries/1/IsKnownPeer", json!(false)),
+            ("/Cluster", cluster),
+        ];
+        let found = with(&changes, &facts);
         let finding = found.iter().find(|finding| finding.id == Code::NoGrant).unwrap();
         assert_eq!(finding.run[0], expected);
     }

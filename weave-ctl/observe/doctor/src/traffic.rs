@@ -1,20 +1,17 @@
 //! Checks of traffic that does not arrive, or arrives where it should not.
 
+use weave_api_types::service::ServiceStatus;
 use weave_api_types::{Notice, RisingDrops, Unallowed};
 use weave_common::Counters;
 use weave_types::address::IpNetwork;
 
 use super::containers::RECENT;
+use super::hosts::RESTART_EARLIER_CONTAINERS;
 use super::{Code, Finding, View, list, seconds};
 
 pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
     let report = view.report;
-    let services = report.services.iter().flat_map(|service| service.problems());
-    let services = services.map(|problem| {
-        Finding::problem(Code::ServiceFailing, problem)
-            .why("clients of this service are refused, or reach only its other targets")
-            .run("start the target, or replace it with 'weave service bind'; 'weave service list' shows all of them")
-    });
+    let services = report.services.iter().flat_map(failing_service);
     let drops = report.rising_drops.iter().filter_map(dropped);
     let recent = report.unallowed.iter().filter(|one| one.seconds_ago < RECENT);
     services
@@ -22,6 +19,19 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         .chain(drops)
         .chain(report.notices.iter().map(noticed))
         .collect()
+}
+
+fn failing_service(service: &ServiceStatus) -> impl Iterator<Item = Finding> {
+    let port = &service.listen;
+
+    service.problems().map(move |problem| {
+        Finding::problem(Code::ServiceFailing, problem)
+            .why("clients of this service are refused, or reach only its other targets")
+            .run(format!(
+                "start the target, or replace it: weave service bind {port} NAME:PORT"
+            ))
+            .run(format!("weave service remove {port}, if it is no longer needed"))
+    })
 }
 
 fn unallowed(view: &View<'_>, refused: &Unallowed) -> Finding {
@@ -47,14 +57,20 @@ fn unallowed(view: &View<'_>, refused: &Unallowed) -> Finding {
     let what = format!(
         "{host} may not use the address {address}{owner}: such packets are dropped, the latest {ago} ago"
     );
+    let finding = Finding::warning(Code::AddressRefused, what)
+        .about([&refused.host])
+        .why("a host may use only its own part of the allocation range, and what an admin has granted it; other packets may be forged");
+
+    if view.is_of_revoked_host(address) {
+        return finding.run(format!("on {host}, {RESTART_EARLIER_CONTAINERS}"));
+    }
+
     let grant = format!(
         "weave grant {} --address {}",
         view.names.argument(&refused.host),
         IpNetwork::from(address)
     );
-    Finding::warning(Code::AddressRefused, what)
-        .about([&refused.host])
-        .why("a host may use only its own part of the allocation range, and what an admin has granted it; other packets may be forged")
+    finding
         .run(format!(
             "if that is intended, as for a floating address, on an admin: {grant}"
         ))
@@ -119,7 +135,7 @@ fn noticed(notice: &Notice) -> Finding {
             .why("containers with --net=weave may not reach those of other hosts")
             .run("if the network exists, stop its containers and run 'docker network rm weave'; the daemon creates it again"),
         Notice::FaultyNetwork(text) => Finding::warning(Code::DockerNetwork, text)
-            .run("remove the network with 'docker compose down' or 'docker network rm'")
+            .run("do what that error says; if it names no remedy, remove the network with 'docker compose down' or 'docker network rm'")
             .run("to change the subnet or 'internal' of a named network, also remove it on all hosts that 'weave network inspect NAME' lists")
             .run("then create it again"),
         Notice::LocalBridges(text) => Finding::warning(Code::NotOnWeave, text)

@@ -26,7 +26,8 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
         let finding = Finding::warning(Code::VolumeSplit, what)
             .why("each host has its own volume, so clients see different data from one connection to the next")
             .about([&service])
-            .run(format!("on all hosts but the one with the right data: take {0} out of the host's services, and run 'weave compose setup --new-volumes {0}' and 'docker compose up -d'", local.service))
+            .run(format!("on all hosts but the one with the right data: run 'weave compose setup --new-volumes {0} SERVICES' with the host's other services or --none, and 'docker compose up -d'", local.service))
+            .run(format!("with x-weave.hosts, take {0} off those lines instead, and run 'weave compose up --new-volumes {0}'", local.service))
             .run("if this is intended, mount the volume read-only, or give the service the label weave.volumes=ignore");
         found.insert(service, finding);
     }

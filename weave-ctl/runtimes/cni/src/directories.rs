@@ -1,5 +1,7 @@
 //! Files of the plugin on a host.
 
+use std::path::Path;
+
 /// Default directory of the plugins.
 pub const BIN_DIR: &str = "/opt/cni/bin";
 /// Default directory of the network configurations.
@@ -11,6 +13,14 @@ pub const PORTMAP: &str = "portmap";
 
 /// CNI version in the network configuration that Weave Net writes.
 pub const WEAVE_NET_VERSION: &str = "0.3.0";
+
+/// Default of podman's `netavark_plugin_dirs`.
+const NETAVARK_DIRS: [&str; 4] = [
+    "/usr/local/libexec/netavark",
+    "/usr/libexec/netavark",
+    "/usr/local/lib/netavark",
+    "/usr/lib/netavark",
+];
 
 /// Returns whether the network configuration is in use and needs [`PORTMAP`], and the directory of weave's plugin lacks it.
 #[must_use]
@@ -27,8 +37,14 @@ fn lacks_portmap(root: &str) -> bool {
         .flatten();
     let plugins = Vec::from_iter(plugins.map(|entry| entry.file_name().to_string_lossy().into_owned()));
     let has = |name: &str| plugins.iter().any(|plugin| plugin == name);
-    // Weave Net writes its files unasked. A runtime that uses them has other plugins too, such as `loopback`.
-    let is_unused =
-        config.contains(WEAVE_NET_VERSION) && plugins.iter().all(|name| name.starts_with("weave-"));
+
+    // Weave Net writes its files unasked, and podman 5 needs only a copy of the program. A runtime that uses the configuration has
+    // other plugins too, such as `loopback`.
+    let is_for_netavark = NETAVARK_DIRS
+        .iter()
+        .any(|directory| Path::new(&format!("{root}{directory}/weave")).exists());
+    let is_unused = (is_for_netavark || config.contains(WEAVE_NET_VERSION))
+        && plugins.iter().all(|name| name.starts_with("weave-"));
+
     config.contains(PORTMAP) && has("weave-net") && !has(PORTMAP) && !is_unused
 }

@@ -13,7 +13,6 @@ mod internals;
 mod labels;
 mod lifecycle;
 mod lookup;
-mod notices;
 pub mod options;
 pub mod placement;
 pub mod plugin;

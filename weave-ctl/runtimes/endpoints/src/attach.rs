@@ -638,7 +638,7 @@ impl Attaching {
                         let files = &record.container.files;
                         match files.rewrite_hosts(&addresses, &record.options.add_hosts) {
                             Err(error) if is_explicit => return Err(error.into()),
-                            rewritten => hosts_file::FUNCTION.record(&record.port, rewritten),
+                            rewritten => hosts_file::FEATURE.record(&record.port, rewritten),
                         }
                     }
                     Ok::<_, Error>(())

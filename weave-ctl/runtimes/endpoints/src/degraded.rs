@@ -1,22 +1,22 @@
-//! Names the containers that [lack a function](weave_linux::omissions), for the report.
+//! Names the containers that [lack a feature](weave_linux::problems), for the report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_api_types::Notice;
 use weave_linux::link::Link;
-use weave_linux::omissions::{self, Function};
+use weave_linux::problems::{Feature, Problem};
 
 use crate::Endpoints;
 
-pub(crate) const NAMES: Function = Function {
+pub(crate) const NAMES: Feature = Feature {
     effect: "a name is missing from WeaveDNS",
     advice: "correct the name or alias, and create the container again",
 };
-pub(crate) const NAMESERVER: Function = Function {
+pub(crate) const NAMESERVER: Feature = Feature {
     effect: "WeaveDNS is missing from /etc/resolv.conf",
     advice: "create the container again with 'docker run $(weave dns-args)'",
 };
-pub(crate) const FORMER_ADDRESS: Function = Function {
+pub(crate) const FORMER_ADDRESS: Feature = Feature {
     effect: "an address from before the restart is missing",
     advice: "add another one with 'weave attach ADDRESS CONTAINER'",
 };
@@ -31,29 +31,42 @@ pub(crate) fn outcome(failures: &[String]) -> Result<(), String> {
 }
 
 impl Endpoints {
-    /// Returns one notice for all containers that lack the same function for the same reason.
-    pub async fn degraded(&self) -> Vec<Notice> {
-        let omitted = omissions::all();
-        if omitted.is_empty() {
+    /// Returns one notice for all containers that lack the same feature for the same reason.
+    pub async fn degraded(&self, problems: &[Problem]) -> Vec<Notice> {
+        if !problems
+            .iter()
+            .any(|problem| matches!(problem, Problem::Degraded { .. }))
+        {
             return Vec::new();
         }
+
         let links = self.0.nl.links().await.unwrap_or_default();
         let mut groups = BTreeMap::<_, BTreeSet<String>>::new();
-        for (&(function, index), reason) in &omitted {
-            let port = links.iter().find(|link| link.index == index);
-            let name = port.map_or_else(
-                || format!("interface {index}"),
-                |port| self.name_behind(port, &links),
-            );
-            groups.entry((function, reason)).or_default().insert(name);
+
+        for problem in problems {
+            let Problem::Degraded {
+                feature,
+                port,
+                reason,
+            } = problem
+            else {
+                continue;
+            };
+
+            let name = match links.iter().find(|link| link.index == *port) {
+                Some(link) => self.name_behind(link, &links),
+                None => format!("interface {port}"),
+            };
+            groups.entry((feature, reason)).or_default().insert(name);
         }
+
         let notices = groups
             .into_iter()
-            .map(|((function, reason), names)| Notice::Degraded {
+            .map(|((feature, reason), names)| Notice::Degraded {
                 containers: names.into_iter().collect(),
-                effect: function.effect.to_owned(),
+                effect: feature.effect.to_owned(),
                 reason: reason.clone(),
-                advice: function.advice.to_owned(),
+                advice: feature.advice.to_owned(),
             });
         notices.collect()
     }

@@ -80,7 +80,7 @@ impl State {
             Ok::<_, NetError>(())
         };
         if let Err(error) = removed.await {
-            container_guard::FUNCTION.record(&record.port, Err(error));
+            container_guard::FEATURE.record(&record.port, Err(error));
         }
     }
 

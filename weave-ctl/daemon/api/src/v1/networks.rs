@@ -37,6 +37,8 @@ pub(super) async fn create(host: Arc<Host>, request: CreateNetwork) -> Result<Cr
             GatewayChoice::At(gateway.into())
         }),
     };
+
+    host.endpoints.control().host.check_isolation().await?;
     let network = host.node.hold_network(spec, Holder::User).await?;
     let table = host.node.networks();
     let Some(entry) = table.all().iter().find(|entry| entry.network == network) else {

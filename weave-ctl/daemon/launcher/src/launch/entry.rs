@@ -295,9 +295,14 @@ impl Entry {
         for setting in &token.settings {
             layer.set(setting.name(), &[setting.value()], Origin::Cluster)?;
         }
-        if !layer.entries.is_empty() {
-            note(&format!("NOTE: this cluster uses {}", layer.describe()));
+
+        // `init` sets the default subnet by itself.
+        let mut chosen = layer.clone();
+        chosen.entries.remove("ipalloc-default-subnet");
+        if !chosen.entries.is_empty() {
+            note(&format!("NOTE: this cluster uses {}", chosen.describe()));
         }
+
         Ok(layer)
     }
 

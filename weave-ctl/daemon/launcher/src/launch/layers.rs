@@ -101,6 +101,15 @@ impl Layers {
             {
                 bail!("{}: cannot read the password from {path}: {why}", entry.origin);
             }
+            if key == "nickname" && running.has_key && entry.value.is_string() {
+                bail!(
+                    "{}: a host keeps the name with which it has joined, because an admin has signed that. To rename it, run 'weave reset', \
+                     and join again with 'weave join --nickname {}'",
+                    entry.origin,
+                    entry.text()
+                );
+            }
+
             let is_implied = key == "host-key" && running.has_key && entry.value != false;
             if FIXED.contains(&key.as_str()) && !is_implied {
                 let origin = match (&entry.origin, running.file.entries.get(&key)) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::task::block_in_place;
 use weave_common::policy::{TCP, UDP};
 use weave_linux::connections::{self, Connection};
-use weave_linux::omissions::Function;
+use weave_linux::problems::Feature;
 use weave_linux::service::conntrack::{self, Flow};
 use weave_linux::{Netlink, Netns};
 use weave_overlay::policy::{Enforcer, Names};
@@ -20,7 +20,7 @@ use weave_policy::world::{LocalPort, World};
 /// Number of sockets above which a change of the rules lists none of a container.
 const MAX_SOCKETS: usize = 1 << 18;
 
-const RESETS: Function = Function {
+const RESETS: Feature = Feature {
     effect: "connections from before a change of network policy may go on, although it forbids them",
     advice: "restart the container; to reset connections, weave needs a kernel with CONFIG_INET_DIAG_DESTROY",
 };

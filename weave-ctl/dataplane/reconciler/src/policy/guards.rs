@@ -125,7 +125,7 @@ impl Guards {
 fn record(world: &World, nsid: i32, outcome: &Result<(), NetError>) {
     for (&ifindex, port) in &world.ports {
         if port.netns_id == Some(nsid) {
-            container_guard::FUNCTION.record_at(ifindex, outcome.as_ref().copied());
+            container_guard::FEATURE.record_at(ifindex, outcome.as_ref().copied());
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Relates each secondary port to the weave ports of the same container.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
 use weave_dns_server::client_networks::{SecondaryClient, SecondaryClients};
@@ -20,6 +21,8 @@ pub(super) struct OwnedPort<'a> {
     pub(super) link: &'a Link,
     addresses: Vec<IpAddr>,
     is_on_gateway_bridge: bool,
+    /// Whether it is on a network of podman that is not internal.
+    is_podman_exit: bool,
     /// Identities of the container's weave ports, by interface index.
     weave_ports: BTreeMap<u32, Identity>,
 }
@@ -46,6 +49,7 @@ impl<'a> Owners<'a> {
                 link,
                 addresses: identity.addrs,
                 is_on_gateway_bridge: secondary.bridge.as_deref() == Some(gwbridge::NAME),
+                is_podman_exit: secondary.bridge.as_deref().is_some_and(is_routed_podman_bridge),
                 weave_ports: siblings
                     .filter_map(|port| Some((port.index, port.identity()?)))
                     .collect(),
@@ -67,6 +71,7 @@ impl<'a> Owners<'a> {
             let client = SecondaryClient {
                 interface: port.link.master.unwrap_or(port.link.index),
                 weave_address,
+                is_exit: port.is_podman_exit,
             };
             clients.extend(ipv4(port.addresses.iter()).map(|address| (address, client)));
         }
@@ -110,6 +115,17 @@ impl OwnedPort<'_> {
 
         Some(allowed)
     }
+}
+
+/// Netavark makes a network internal by turning off forwarding on its bridge, which no container can undo.
+fn is_routed_podman_bridge(name: &str) -> bool {
+    let is_of_podman = name
+        .strip_prefix("podman")
+        .is_some_and(|number| number.parse::<u32>().is_ok());
+
+    is_of_podman
+        && fs::read(format!("/proc/sys/net/ipv4/conf/{name}/forwarding"))
+            .is_ok_and(|value| value.starts_with(b"1"))
 }
 
 fn ipv4<'a>(addresses: impl Iterator<Item = &'a IpAddr>) -> impl Iterator<Item = Ipv4Addr> {

@@ -14,7 +14,7 @@ use weave_endpoints::{
 };
 use weave_linux::bandwidth::{Limit, Limits};
 use weave_linux::gateway::Use;
-use weave_linux::omissions::Function;
+use weave_linux::problems::Feature;
 use weave_linux::{Netns, attach, ipv6, mac_text, parse_mac};
 use weave_policy::records::Endpoint;
 use weave_policy::workload::check_name;
@@ -38,7 +38,7 @@ const IPV6_PREFIX: u8 = 64;
 /// Port of name servers; `resolv.conf` cannot name another one.
 const DNS_PORT: u16 = 53;
 
-const CHOSEN_ADDRESS: Function = Function {
+const CHOSEN_ADDRESS: Feature = Feature {
     effect: "the address is not the requested one",
     advice: "remove the annotation, or launch weave with --ip-annotation and create the pod again",
 };

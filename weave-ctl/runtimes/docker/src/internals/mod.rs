@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Map, Value};
 use weave_containers::ContainerId;
 use weave_linux::file_lease::FileLease;
-use weave_linux::omissions::Function;
+use weave_linux::problems::Feature;
 use weave_types::file::read_json;
 
 pub(crate) use self::database::{
@@ -29,7 +29,7 @@ const CONFIG: &str = "config.v2.json";
 const HOST_CONFIG: &str = "hostconfig.json";
 
 /// Function of knowing a container before it runs.
-pub(crate) const EARLY_RULES: Function = Function {
+pub(crate) const EARLY_RULES: Feature = Feature {
     effect: "network policy applies only after the start, and no sandbox can start on this host",
     advice: "let the daemon read Docker's data directory; if it can, this version of Docker needs a newer weave",
 };

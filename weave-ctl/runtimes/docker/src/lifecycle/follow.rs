@@ -6,12 +6,13 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use weave_api_types::Notice;
 use weave_containers::{ContainerId, Event};
+use weave_linux::problems;
 use weave_node::ContainerLife;
 
 use super::{DockerHost, LifecycleHandle};
 use crate::events::{self, EngineEvent};
 use crate::plugin::network::{self, Keeper, Problem};
-use crate::{DockerError, availability, notices};
+use crate::{DockerError, availability};
 
 /// Pause between checks whether the engine answers, and has the network `weave`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(20);
@@ -105,17 +106,15 @@ impl Follower {
 
 fn report(outcome: Result<(), Problem>) {
     match outcome {
-        Ok(()) => notices::set(network::NAME, None),
+        Ok(()) => drop(problems::set_notice(network::NAME, None)),
         Err(Problem::Docker(DockerError::Unreachable(error))) => {
             tracing::debug!(%error, "Docker is unreachable")
         }
         Err(problem) => {
             let notice = Notice::DockerNetwork(problem.to_string());
-            if !notices::all().contains(&notice) {
+            if problems::set_notice(network::NAME, Some(notice)) {
                 tracing::warn!(error = %problem, "Docker's network does not match the options");
             }
-
-            notices::set(network::NAME, Some(notice));
         }
     }
 }

@@ -25,6 +25,7 @@ use weave_containers::{
 };
 use weave_endpoints::Endpoints;
 use weave_linux::link::Link;
+use weave_linux::problems;
 use weave_linux::ticks;
 use weave_names::entry::Readiness;
 use weave_node::Input;
@@ -41,7 +42,7 @@ use crate::options::ProxyOptions;
 use crate::plugin::container_dns::ContainerDns;
 use crate::plugin::options::{FILE_NAME, Networks};
 use crate::service::Settings;
-use crate::{internals, lookup, notices};
+use crate::{internals, lookup};
 
 /// Prefix of the keys in the store, which the container's ID follows.
 const STORE_PREFIX: &str = "docker-container:";
@@ -303,11 +304,11 @@ impl Lifecycle {
             Action::ReleaseQueries => node.zone().write().awaits_docker = false,
 
             Action::ShowRuleProblem { container, problem } => {
-                notices::set(&format!("rules:{container}"), problem.map(rule_notice));
+                problems::set_notice(&format!("rules:{container}"), problem.map(rule_notice));
             }
             Action::ShowFailure { container, failure } => {
                 let notice = failure.map(|failure| failure_notice(&container, &failure));
-                notices::set(container.as_str(), notice);
+                problems::set_notice(container.as_str(), notice);
             }
 
             Action::Answer { call, answer } => {

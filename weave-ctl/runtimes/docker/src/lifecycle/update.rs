@@ -12,7 +12,7 @@ use weave_endpoints::{Endpoints, Error, Record, Request, Runtime, Wanted, qualif
 use weave_linux::container::Container;
 use weave_linux::container_guard::{self, Guard};
 use weave_linux::named_bridge::veth;
-use weave_linux::omissions::Function;
+use weave_linux::problems::Feature;
 use weave_linux::process::{kill, stderr};
 use weave_linux::{NetError, namespaces, plugin_pair};
 use weave_names::containers::{self, Asker};
@@ -29,11 +29,11 @@ use crate::plugin::options::Known;
 use crate::proxy::rules::{WeaveCidr, WeaveCidrError};
 use crate::{image, internals};
 
-const BANDWIDTH_LIMIT: Function = Function {
+const BANDWIDTH_LIMIT: Feature = Feature {
     effect: "the bandwidth is not limited",
     advice: "correct the label, and create the container again",
 };
-const ALLOWED_SOURCES: Function = Function {
+const ALLOWED_SOURCES: Feature = Feature {
     effect: "packets from additional source addresses are dropped",
     ..BANDWIDTH_LIMIT
 };

@@ -96,11 +96,41 @@ pub(crate) trait Backend: Clone + Send + Sync + 'static {
 }
 
 /// Returns the addresses of the plugin's interfaces.
-async fn plugin_addresses(endpoints: &Endpoints) -> Vec<IpAddr> {
+pub(super) async fn plugin_addresses(endpoints: &Endpoints) -> Vec<IpAddr> {
     let is_attached = |record: &Record| record.runtime == Runtime::Plugin && !record.port.is_empty();
     let records = endpoints.records(is_attached).await.into_iter();
     let addresses = records.flat_map(|record| [record.networks(), record.inherited].concat());
     addresses.map(|address| address.ip()).collect()
+}
+
+/// Completes once containers have all addresses of a range. The allocator would go on asking other hosts for one.
+async fn until_full(endpoints: &Endpoints, range: Cidr, excluded: &BTreeSet<Address>) {
+    /// Time in which an ordinary allocation is done, and a container that is being removed has released its address.
+    const INTERVAL: Duration = Duration::from_secs(1);
+
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+
+        let Ok(report) = endpoints.control().node.report(Detail::All).await else {
+            continue;
+        };
+
+        let mut taken = excluded.clone();
+        for address in report
+            .holders
+            .into_keys()
+            .chain(plugin_addresses(endpoints).await)
+        {
+            if let IpAddr::V4(address) = address {
+                taken.insert(address.into());
+            }
+        }
+
+        let usable = range.host_range();
+        if (usable.start..usable.end).all(|address| taken.contains(&address)) {
+            return;
+        }
+    }
 }
 
 impl Backend for Endpoints {
@@ -178,12 +208,18 @@ impl Backend for Endpoints {
         docker: &str,
     ) -> Result<Cidr, Refusal> {
         let mut preference = Preference::of(successor::address(self, docker, range).await);
-        preference.excluded = excluded;
+        preference.excluded.clone_from(&excluded);
+
         let allocated = self
             .control()
             .allocate(ANONYMOUS, range, preference, Lifetime::UntilReleased);
         let saved = allocated.and_then(|allocated| allocated.saved.map_ok(move |()| allocated.cidr));
-        Ok(self.within(ADDRESS_TIMEOUT, saved).await?)
+
+        tokio::select! {
+            biased;
+            saved = self.within(ADDRESS_TIMEOUT, saved) => Ok(saved?),
+            () = until_full(self, range, &excluded) => Err(Refusal::RangeFull(range)),
+        }
     }
 
     async fn release(&self, addr: Address) -> Result<(), Refusal> {

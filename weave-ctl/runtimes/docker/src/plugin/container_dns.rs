@@ -25,7 +25,7 @@ use weave_dns_server::upstream::{DOCKER_DNS, IN_CONTAINER_ADDRESS};
 use weave_endpoints::{Endpoints, Runtime};
 use weave_linux::Netns;
 use weave_linux::netns::NetnsId;
-use weave_linux::omissions::Function;
+use weave_linux::problems::Feature;
 use weave_linux::redirect::Redirect;
 use weave_names::containers::Asker;
 use weave_sockets::{Claim, DnsPart, Key};
@@ -34,8 +34,8 @@ use weave_sockets::{Claim, DnsPart, Key};
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 const UNSUPPORTED: &str = "WeaveDNS inside containers requires Linux 5.12 or later";
 
-/// Function that [`ContainerDns::serve`] provides.
-pub(crate) const RESOLVER: Function = Function {
+/// Feature that [`ContainerDns::serve`] provides.
+pub(crate) const RESOLVER: Feature = Feature {
     effect: "the names of containers on other hosts don't resolve",
     advice: "create the container again with 'docker run $(weave dns-args)', or with 'dns:' in its Compose file",
 };

@@ -8,15 +8,15 @@ use std::path::Path;
 use serde_json::Value;
 use weave_endpoints::on_host;
 use weave_linux::hosts_file::{self, Lines};
-use weave_linux::omissions::Function;
 use weave_linux::plugin_pair::{self, Interface};
+use weave_linux::problems::Feature;
 use weave_linux::{NetError, Netlink, Netns, gwbridge, parse_mac, routes};
 use weave_types::address::network;
 
 use crate::lifecycle::DockerHost;
 use crate::{DockerContainer, client};
 
-const HAIRPIN: Function = Function {
+const HAIRPIN: Feature = Feature {
     effect: "weave containers on this host can't reach the published ports at the host's address",
     advice: "connect to the container by its name, or remove userland-proxy from /etc/docker/daemon.json and restart Docker",
 };
@@ -127,7 +127,7 @@ fn correct_hosts(container: &DockerContainer, interfaces: &[Interface], occasion
     // A running container may have put anything into the file.
     if edited.is_ok() || occasion == Occasion::Join {
         for interface in interfaces {
-            hosts_file::FUNCTION.record_at(interface.port.index, edited.as_ref().copied());
+            hosts_file::FEATURE.record_at(interface.port.index, edited.as_ref().copied());
         }
     }
 }

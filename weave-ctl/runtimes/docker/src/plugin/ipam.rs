@@ -41,6 +41,10 @@ impl Promised {
         is_new
     }
 
+    pub(super) fn contains(&self, ip: IpAddr) -> bool {
+        self.current().contains_key(&ip)
+    }
+
     pub(super) fn remove(&self, ip: IpAddr) {
         self.current().remove(&ip);
     }
@@ -189,10 +193,8 @@ impl<B: Backend> Plugin<B> {
             let networks = self.networks.with_pool(pool).into_values();
             let mut excluded = self.reserved(pool);
             excluded.extend(networks.flat_map(|known| known.static_addresses));
-            if let Some(claimed) = self.claim_end_of_range(pool, &excluded).await? {
-                return Ok(claimed);
-            }
-            return self.allocate(pool, &excluded).await;
+
+            return self.take_any(pool, &excluded).await;
         };
         if self.is_reserved(pool, ip) {
             return Err(Refusal::InUse(ip));
@@ -200,31 +202,44 @@ impl<B: Backend> Plugin<B> {
         self.promise(pool, ip).await
     }
 
-    /// Claims the first or last address of a named network's small `ip_range`. The allocator takes a range for a subnet, and
-    /// skips those two.
-    async fn claim_end_of_range(
-        &self,
-        pool: Pool,
-        excluded: &BTreeSet<Address>,
-    ) -> Result<Option<IpNetwork>, Refusal> {
-        let Pool::V4(subnet, range) = pool else {
-            return Ok(None);
-        };
-        if range.prefix_len < SMALL_RANGE || !self.backend.networks().admits(subnet) {
-            return Ok(None);
+    /// Takes any free address of a pool. The allocator takes an `ip_range` for a subnet, and skips its first and last address.
+    async fn take_any(&self, pool: Pool, excluded: &BTreeSet<Address>) -> Result<IpNetwork, Refusal> {
+        if let Pool::V4(_, range) = pool
+            && range.prefix_len >= SMALL_RANGE
+        {
+            if let Some(claimed) = self.claim_end_of_range(pool, excluded).await {
+                return Ok(claimed);
+            }
+            if range.size() <= 2 {
+                return Err(Refusal::RangeFull(range));
+            }
         }
+
+        match self.allocate(pool, excluded).await {
+            Err(full @ Refusal::RangeFull(_)) => self.claim_end_of_range(pool, excluded).await.ok_or(full),
+            allocated => allocated,
+        }
+    }
+
+    /// Claims the first or last address of a named network's `ip_range`.
+    async fn claim_end_of_range(&self, pool: Pool, excluded: &BTreeSet<Address>) -> Option<IpNetwork> {
+        let Pool::V4(subnet, range) = pool else {
+            return None;
+        };
+        if !self.backend.networks().admits(subnet) {
+            return None;
+        }
+
         for end in [range.range().start, range.range().end - 1] {
             if subnet.host_range().contains(end)
                 && !excluded.contains(&end)
                 && let Ok(claimed) = self.promise(pool, IpAddr::V4(end.into())).await
             {
-                return Ok(Some(claimed));
+                return Some(claimed);
             }
         }
-        if range.size() <= 2 {
-            return Err(Refusal::RangeFull(range));
-        }
-        Ok(None)
+
+        None
     }
 
     /// Claims an address, unless another request has just done so.

@@ -13,6 +13,7 @@ pub(crate) mod container_dns;
 pub(crate) mod driver;
 pub(crate) mod finishing;
 pub(crate) mod ipam;
+mod leaks;
 pub mod listing;
 mod named;
 pub mod network;
@@ -105,7 +106,9 @@ pub(crate) enum Refusal {
     /// The cluster has refused a named network.
     #[error(transparent)]
     Named(RequestError),
-    #[error("all addresses of the range {0} are in use: choose a larger ip_range")]
+    #[error(
+        "all addresses of the range {0} are in use: remove a container, or choose a larger subnet or ip_range"
+    )]
     RangeFull(Cidr),
     #[error("IP address allocation is disabled")]
     NoAllocation,

@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use weave_api_types::Notice;
+use weave_linux::problems;
 use weave_types::address::Cidr;
 use weave_types::network::{self, Entry, GatewayChoice, Holder, Network, NetworkSpec, Networks};
 use weave_types::usable;
@@ -18,7 +19,7 @@ use super::ipam::Pool;
 use super::options::{Kind, Known};
 use super::server::Request;
 use super::{Refusal, listing, routes};
-use crate::{DockerError, availability, notices};
+use crate::{DockerError, availability};
 
 /// Time within which Docker finishes the creation of a network.
 const CREATION: Duration = Duration::from_secs(30);
@@ -126,7 +127,7 @@ impl<B: Backend> Plugin<B> {
         if let Some(Notice::NotIsolated(text)) = &notice {
             tracing::warn!(error = %text, "new Docker network");
         }
-        notices::set(id, notice);
+        problems::set_notice(id, notice);
         known.created = Some(Instant::now());
         self.networks.add(id, known);
         self.networks.list_changed.notify_one();
@@ -135,7 +136,7 @@ impl<B: Backend> Plugin<B> {
 
     /// Handles `DeleteNetwork`.
     pub(super) async fn delete_network(&self, id: &str) {
-        notices::set(id, None);
+        problems::set_notice(id, None);
         if let Some(Known {
             name: Some(name),
             held: Some(_),
@@ -229,7 +230,7 @@ impl<B: Backend> Plugin<B> {
         let subnet = self.backend.hold(spec).await?.subnet;
         self.networks.change(id, |known| known.held = Some(subnet));
         // An earlier refusal no longer applies.
-        notices::set(id, self.not_isolated(known));
+        problems::set_notice(id, self.not_isolated(known));
         Ok(Some(subnet))
     }
 
@@ -276,9 +277,9 @@ impl<B: Backend> Plugin<B> {
         let pool = table.pool();
         let listed = listing::list(&self.docker).await?;
         let open_gateway = listed.iter().find_map(listing::Listed::open_gateway);
-        notices::set(listing::GATEWAY_BRIDGE, pool.and(open_gateway));
+        problems::set_notice(listing::GATEWAY_BRIDGE, pool.and(open_gateway));
         let bridges = listing::local_bridges(&listed, &self.drivers, |name| table.named(name).is_some());
-        notices::set("local bridges", bridges);
+        problems::set_notice("local bridges", bridges);
         for one in &listed {
             let saved = self.networks.get(&one.id);
             if !one.is_of(&self.drivers) || saved.as_ref().is_some_and(|known| known.name.is_some()) {
@@ -359,7 +360,7 @@ impl<B: Backend> Plugin<B> {
                     "containers cannot start on Docker's network {name}: {why}"
                 ))),
             };
-            notices::set(&id, notice);
+            problems::set_notice(&id, notice);
         }
         has_refusal
     }

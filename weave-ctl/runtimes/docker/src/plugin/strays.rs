@@ -13,14 +13,16 @@ use weave_api_types::Notice;
 use weave_endpoints::{Endpoints, Error, Record, Runtime};
 use weave_linux::named_bridge::veth;
 use weave_linux::plugin_pair;
+use weave_linux::problems;
 use weave_node::RequestError;
 use weave_types::address::{Address, Cidr};
 
 use super::Refusal;
 use super::backend::Backend as _;
 use super::driver::Plugin;
+use super::leaks::UnusedAddresses;
 use super::options::{Kind, Known};
-use crate::{client, notices};
+use crate::client;
 
 /// Shortest and longest pause between checks. A host that has just joined learns of conflicts bit by bit.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
@@ -62,9 +64,10 @@ impl Plugin<Endpoints> {
     pub(crate) async fn cut_off_strays(&self) {
         let mut changes = self.backend.control().node.network_changes();
         let mut cut_off = BTreeSet::new();
+        let mut unused = UnusedAddresses::default();
         let mut pause = MIN_PAUSE;
         loop {
-            if let Err(error) = self.check_members(&mut cut_off).await {
+            if let Err(error) = self.check_members(&mut cut_off, &mut unused).await {
                 tracing::debug!(%error, "cannot check the containers on Docker's networks");
             }
             tokio::time::sleep(MIN_PAUSE).await;
@@ -74,7 +77,11 @@ impl Plugin<Endpoints> {
     }
 
     /// `cut_off` has the IDs of the endpoints that `doctor` reports.
-    async fn check_members(&self, cut_off: &mut BTreeSet<String>) -> Result<(), Refusal> {
+    async fn check_members(
+        &self,
+        cut_off: &mut BTreeSet<String>,
+        unused: &mut UnusedAddresses,
+    ) -> Result<(), Refusal> {
         if self.networks.ids().is_empty() {
             let is_ours = |record: &Record| record.runtime == Runtime::Plugin;
             if self.backend.records(is_ours).await.is_empty() && cut_off.is_empty() {
@@ -86,7 +93,7 @@ impl Plugin<Endpoints> {
         let mut members = members(&containers);
         self.rename_bridged(&mut members);
         for gone in cut_off.extract_if(.., |id| !members.contains_key(id)) {
-            notices::set(&gone, None);
+            problems::set_notice(&gone, None);
         }
         let owners = self.backend.control().owners().await.map_err(Error::from)?;
         let owned = BTreeSet::from_iter(owners.iter().flat_map(|(_, all)| all).map(|cidr| cidr.addr));
@@ -107,9 +114,10 @@ impl Plugin<Endpoints> {
             let text = format!(
                 "container {container} is cut off from Docker's network {network_name}, and must be created again: {why}"
             );
-            notices::set(id, Some(Notice::NotAttached(text)));
+            problems::set_notice(id, Some(Notice::NotAttached(text)));
         }
-        Ok(())
+
+        self.release_leaked(&containers, unused).await
     }
 
     /// Gives the endpoints on Docker's bridges the IDs that their ports have.

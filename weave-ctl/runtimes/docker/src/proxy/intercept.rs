@@ -6,6 +6,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::header::CONTENT_LENGTH;
 use hyper::{Request, Response, StatusCode};
 use weave_api_types::Notice;
+use weave_linux::problems;
 
 use super::body::{AnyBody, full_body, set_length};
 use super::create::{self, Image};
@@ -17,7 +18,6 @@ use super::{Failure, Proxy, Settings, exec, start};
 use crate::client::MAX_RESPONSE;
 use crate::http::read_body;
 use crate::lifecycle::PendingStart;
-use crate::notices;
 use crate::plugin::network;
 
 /// Maximum size of a request body that the proxy changes, in bytes.
@@ -91,7 +91,7 @@ impl Proxy {
         };
         if self.docker.has_weave_driver(&network).await != Some(false) {
             // The user has followed the advice.
-            notices::set("proxy", None);
+            problems::set_notice("proxy", None);
             return Ok((ready, AfterResponse::Nothing));
         }
         let text = format!(
@@ -101,7 +101,7 @@ impl Proxy {
         );
         // Compose 1 does not print Docker's warnings.
         tracing::warn!(error = %text, "container not attached");
-        notices::set("proxy", Some(Notice::PassedOver(text.clone())));
+        problems::set_notice("proxy", Some(Notice::PassedOver(text.clone())));
         Ok((ready, AfterResponse::Warn(text)))
     }
 

@@ -114,15 +114,16 @@ impl Prepared {
         })
     }
 
-    /// Opens the plugins' sockets. If that fails, plugins that the
+    /// Opens the plugins' sockets, unless they are open. If that fails, plugins that the
     /// user has not asked for are disabled.
     ///
     /// # Errors
     /// If a socket that the user has asked for cannot be opened.
     pub fn listen(&mut self) -> anyhow::Result<()> {
-        let Some(options) = &self.settings.plugin else {
+        let Some(options) = self.settings.plugin.as_ref().filter(|_| self.sockets.is_empty()) else {
             return Ok(());
         };
+
         match plugin::bind(options) {
             Err(error) if !options.asked => {
                 let text =
@@ -251,7 +252,6 @@ impl Status {
             .get_or_insert_default()
             .problems
             .extend(self.failure.clone());
-        report.notices.extend(crate::notices::all());
     }
 }
 

@@ -10,6 +10,7 @@ use axum::http::Request as HttpRequest;
 use http_body_util::BodyExt;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
+use weave_linux::problems;
 use weave_types::address::{Address, Cidr};
 use weave_types::network::{Network, NetworkSpec};
 
@@ -348,9 +349,9 @@ async fn a_fault_is_cleared_as_soon_as_the_network_is_held() {
     };
     plugin.networks.add("repaired", known);
     let fault = weave_api_types::Notice::FaultyNetwork("shop was refused".to_owned());
-    crate::notices::set("repaired", Some(fault.clone()));
+    problems::set_notice("repaired", Some(fault.clone()));
     plugin.settle("repaired").await.unwrap();
-    assert!(!crate::notices::all().contains(&fault));
+    assert!(!problems::all().contains(&problems::Problem::Notice(fault)));
 }
 
 #[tokio::test]
@@ -365,7 +366,7 @@ async fn a_refusal_is_not_reported_for_long_after_its_cause_has_gone() {
     };
     plugin.networks.add("granted", known);
     let wait_reported = async |expected| {
-        while format!("{:?}", crate::notices::all()).contains("network granted") != expected {
+        while format!("{:?}", problems::all()).contains("network granted") != expected {
             sleep(Duration::from_millis(20)).await;
         }
     };

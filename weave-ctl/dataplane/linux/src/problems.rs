@@ -1,0 +1,246 @@
+//! Problems of this process that no caller is waiting to hear of. The daemon's report has them, so `weave status` and `weave doctor`
+//! show each one until it ends.
+//!
+//! | Problem | Recorded with | Ends |
+//! |---|---|---|
+//! | a container or network is at fault, and Docker can't tell its user | [`set_notice`] | when its owner withdraws it |
+//! | a container runs without a [`Feature`] | [`Feature::record`] | when that works, or the container's port is gone |
+//! | another program doesn't answer | [`crate::time_limit::within`] | when it answers, or after five minutes |
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use nix::errno::Errno;
+use nix::net::if_::if_nametoindex;
+use weave_api_types::Notice;
+
+use crate::time_limit::TimedOut;
+
+/// Maximum number of notices.
+const MAX_NOTICES: usize = 100;
+/// Time after which a timeout is no longer reported, if the program has not been called again.
+const FORGET_AFTER: Duration = Duration::from_secs(300);
+
+static REGISTRY: Mutex<BTreeMap<Subject, Problem>> = Mutex::new(BTreeMap::new());
+
+/// What a problem is about. A new problem replaces the earlier one with the same subject.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    /// ID or name of a container or network.
+    Named(String),
+    /// Feature at the port with this index. Unlike names and namespaces, the kernel doesn't reuse indices.
+    Feature(Feature, u32),
+    Program(String),
+}
+
+/// Entry of the registry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Problem {
+    Notice(Notice),
+    Degraded {
+        feature: Feature,
+        /// Interface index of the container's port.
+        port: u32,
+        reason: String,
+    },
+    Timeout {
+        error: TimedOut,
+        time: Instant,
+    },
+}
+
+impl Problem {
+    fn has_ended(&self) -> bool {
+        match self {
+            Self::Notice(_) => false,
+            Self::Degraded { port, .. } => is_gone(*port),
+            Self::Timeout { time, .. } => time.elapsed() >= FORGET_AFTER,
+        }
+    }
+}
+
+/// Something that weave does for a container. The module that provides it defines it as a constant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Feature {
+    /// Consequence of its absence.
+    pub effect: &'static str,
+    /// Remedy, for the user.
+    pub advice: &'static str,
+}
+
+impl Feature {
+    /// Records the latest attempt to provide the feature to the container behind a port of any kind.
+    pub fn record(self, port: &str, outcome: Result<(), impl Display>) {
+        if outcome.is_ok() && lock().is_empty() {
+            return;
+        }
+
+        if let Ok(index) = if_nametoindex(port) {
+            self.record_at(index, outcome);
+        }
+    }
+
+    /// As [`Self::record`], for the port with this index.
+    pub fn record_at(self, port: u32, outcome: Result<(), impl Display>) {
+        let subject = Subject::Feature(self, port);
+
+        let Err(error) = outcome else {
+            lock().remove(&subject);
+            return;
+        };
+
+        // The end of a container explains any failure.
+        if is_gone(port) {
+            return;
+        }
+
+        let reason = error.to_string();
+        if insert(
+            subject,
+            Problem::Degraded {
+                feature: self,
+                port,
+                reason,
+            },
+        ) {
+            tracing::warn!(%error, port, effect = self.effect, "a container lacks a function; see 'weave doctor'");
+        }
+    }
+}
+
+/// Replaces or removes the notice about a container or network. Returns whether there is a notice that is new.
+pub fn set_notice(subject: &str, notice: Option<Notice>) -> bool {
+    let subject = Subject::Named(subject.to_owned());
+
+    let Some(mut notice) = notice else {
+        lock().remove(&subject);
+        return false;
+    };
+
+    if let Notice::FaultyNetwork(text) | Notice::NotAttached(text) = &mut notice {
+        *text = one_line(text);
+    }
+
+    let others = lock()
+        .keys()
+        .filter(|other| matches!(other, Subject::Named(_)) && **other != subject)
+        .count();
+    others < MAX_NOTICES && insert(subject, Problem::Notice(notice))
+}
+
+/// Records whether the latest call of a program has timed out.
+pub(crate) fn set_timeout(program: &str, error: Option<TimedOut>) {
+    let subject = Subject::Program(program.to_owned());
+
+    match error {
+        Some(error) => drop(insert(
+            subject,
+            Problem::Timeout {
+                error,
+                time: Instant::now(),
+            },
+        )),
+        None => drop(lock().remove(&subject)),
+    }
+}
+
+/// Returns all current problems.
+#[must_use]
+pub fn all() -> Vec<Problem> {
+    current().values().cloned().collect()
+}
+
+/// Returns whether the problem is new.
+fn insert(subject: Subject, problem: Problem) -> bool {
+    current().insert(subject, problem.clone()) != Some(problem)
+}
+
+fn lock() -> MutexGuard<'static, BTreeMap<Subject, Problem>> {
+    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn current() -> MutexGuard<'static, BTreeMap<Subject, Problem>> {
+    let mut registry = lock();
+    registry.retain(|_, problem| !problem.has_ended());
+
+    registry
+}
+
+fn is_gone(index: u32) -> bool {
+    let mut name = [0; libc::IF_NAMESIZE];
+    // SAFETY: the buffer has the size that the function requires.
+    let found = unsafe { libc::if_indextoname(index, name.as_mut_ptr()) };
+
+    found.is_null() && matches!(Errno::last(), Errno::ENXIO | Errno::ENODEV)
+}
+
+/// Joins the lines of a refusal, as a finding has only one. A semicolon ends each indented line, which is one to copy.
+fn one_line(text: &str) -> String {
+    let mut joined = String::new();
+    let mut separator = "";
+
+    for line in text.lines() {
+        joined.push_str(separator);
+        joined.push_str(line.trim());
+        separator = if line.starts_with(' ') { "; " } else { " " };
+    }
+
+    joined
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_testkit::{in_new_netns, run};
+
+    use super::*;
+
+    fn has(text: &str) -> bool {
+        format!("{:?}", all()).contains(text)
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn a_feature_is_missing_until_it_works_or_its_port_is_gone() {
+        const NAMES: Feature = Feature {
+            effect: "no names",
+            advice: "",
+        };
+
+        in_new_netns(|| {
+            run("ip", "link add one type veth peer name two");
+            NAMES.record("one", Err("first"));
+            NAMES.record("two", Err("second"));
+            NAMES.record("one", Ok::<_, &str>(()));
+            assert!(!has("first") && has("second"));
+
+            run("ip", "link delete two");
+            assert!(!has("second"));
+        });
+    }
+
+    #[test]
+    fn the_lines_of_a_refusal_stay_apart() {
+        let notice = Notice::FaultyNetwork("run\n  this\nor write:\n  a: b\n  c: d\n".to_owned());
+
+        assert!(set_notice("lines", Some(notice.clone())));
+        assert!(!set_notice("lines", Some(notice)), "it is no longer new");
+        assert!(has("run this; or write: a: b; c: d"));
+    }
+
+    #[tokio::test]
+    async fn a_program_is_listed_until_it_answers_again() {
+        use crate::time_limit::within;
+
+        assert!(
+            within(Duration::ZERO, "sloth", std::future::pending::<()>())
+                .await
+                .is_err()
+        );
+        assert!(has("sloth"));
+
+        assert!(within(Duration::from_secs(60), "sloth", async {}).await.is_ok());
+        assert!(!has("sloth"));
+    }
+}

@@ -1,0 +1,151 @@
+//! Releases the addresses that Docker has given up without telling the daemon.
+//!
+//! Docker releases an address only once, and that call is lost if no daemon runs, as when Docker starts first after a power cut.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use weave_endpoints::{Endpoints, Error};
+use weave_types::address::Cidr;
+use weave_types::ipv6_range::Ipv6Range;
+
+use super::Refusal;
+use super::backend::{Backend as _, plugin_addresses};
+use super::driver::Plugin;
+use super::ipam::parse_address;
+use crate::client;
+
+/// Time for which nothing must use an address. Docker lists that of a starting container only after a while.
+const GRACE: Duration = Duration::from_secs(30);
+
+/// Addresses that nothing seems to use, with the time since which that is so.
+#[derive(Default)]
+pub(super) struct UnusedAddresses(BTreeMap<Ipv4Addr, Instant>);
+
+impl UnusedAddresses {
+    /// Replaces the addresses, and returns those that have been unused for long enough.
+    fn update(&mut self, unused: BTreeSet<Ipv4Addr>, now: Instant) -> Vec<Ipv4Addr> {
+        self.0.retain(|address, _| unused.contains(address));
+        for address in unused {
+            self.0.entry(address).or_insert(now);
+        }
+
+        let expired = self.0.extract_if(.., |_, since| now >= *since + GRACE);
+        expired.map(|(address, _)| address).collect()
+    }
+}
+
+impl Plugin<Endpoints> {
+    /// Compares the addresses that were allocated for Docker with its running `containers`, and its networks.
+    pub(super) async fn release_leaked(
+        &self,
+        containers: &[Value],
+        unused: &mut UnusedAddresses,
+    ) -> Result<(), Refusal> {
+        // The allocator records an address of Docker under the address itself.
+        let owners = self.backend.control().owners().await.map_err(Error::from)?;
+        let mut candidates: BTreeSet<Ipv4Addr> = owners
+            .iter()
+            .filter_map(|(owner, _)| owner.parse().ok())
+            .collect();
+
+        let mut used: BTreeSet<IpAddr> = plugin_addresses(&self.backend).await.into_iter().collect();
+        used.extend(containers.iter().flat_map(addresses_of_container));
+        candidates.retain(|address| {
+            !used.contains(&(*address).into()) && !self.promised.contains((*address).into())
+        });
+
+        if !candidates.is_empty() {
+            let networks: Vec<Value> = client::get(&self.docker, "/networks").await?;
+            let stand_ins = self
+                .backend
+                .ipv6_range()
+                .map(|all| all.range())
+                .or(self.backend.default_subnet());
+
+            for config in networks
+                .iter()
+                .filter_map(|network| network["IPAM"]["Config"].as_array())
+                .flatten()
+            {
+                for address in held_by_subnet(config, &used, stand_ins) {
+                    candidates.remove(&address);
+                }
+            }
+        }
+
+        for address in unused.update(candidates, Instant::now()) {
+            tracing::info!(%address, "released an address that Docker no longer uses");
+            self.backend.release(address.into()).await?;
+        }
+
+        Ok(())
+    }
+}
+
+fn address(value: &Value) -> Option<IpAddr> {
+    parse_address(value.as_str()?).ok()?
+}
+
+fn addresses_of_container(container: &Value) -> Vec<IpAddr> {
+    let endpoints = container["NetworkSettings"]["Networks"]
+        .as_object()
+        .into_iter()
+        .flatten();
+
+    endpoints
+        .flat_map(|(_, endpoint)| [&endpoint["IPAddress"], &endpoint["GlobalIPv6Address"]])
+        .filter_map(address)
+        .collect()
+}
+
+/// Returns the allocator's addresses for the gateway and auxiliary addresses in one IPAM configuration of a network. In an IPv6
+/// subnet, also those in `stand_ins` that stand for the `used` addresses (see [`super::ipam`]).
+fn held_by_subnet(config: &Value, used: &BTreeSet<IpAddr>, stand_ins: Option<Cidr>) -> Vec<Ipv4Addr> {
+    let auxiliary = config["AuxiliaryAddresses"].as_object().into_iter().flatten();
+    let reserved = auxiliary
+        .map(|(_, value)| value)
+        .chain([&config["Gateway"]])
+        .filter_map(address);
+
+    let subnet = config["Subnet"].as_str().unwrap_or_default();
+    let ipv6 = stand_ins.and_then(|range| Ipv6Range::new(range, subnet).ok());
+
+    reserved
+        .chain(used.iter().copied().filter(IpAddr::is_ipv6))
+        .filter_map(|held| match held {
+            IpAddr::V4(held) => Some(held),
+            IpAddr::V6(held) => ipv6?.implied_by(held).map(Ipv4Addr::from),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_address_is_released_only_if_it_stays_unused() {
+        let [leaked, starting] = [1, 2].map(|last| Ipv4Addr::new(10, 32, 0, last));
+        let start = Instant::now();
+        let mut unused = UnusedAddresses::default();
+
+        assert!(unused.update([leaked, starting].into(), start).is_empty());
+        assert!(unused.update([leaked].into(), start + GRACE / 2).is_empty());
+        assert_eq!(unused.update([leaked, starting].into(), start + GRACE), [leaked]);
+    }
+
+    #[test]
+    fn an_ipv6_address_keeps_the_one_that_stands_for_it() {
+        let config = json!({"Subnet": "fd07::/64", "Gateway": "fd07::1"});
+        let used = ["fd07::5".parse().unwrap()].into();
+
+        let held = held_by_subnet(&config, &used, "10.32.0.0/12".parse().ok());
+        assert_eq!(held, [1, 5].map(|last| Ipv4Addr::new(10, 32, 0, last)));
+    }
+}
