@@ -202,7 +202,7 @@ const OF_CONTAINERS: &[Case] = &[
     Case {
         finding: "stale-address",
         fault: &[
-            (1, "docker run -d --name app --net=edge box sleep 1000; weave dns-lookup app >address; docker run -d --name proxy --net=edge --stop-signal KILL box sleep 1000"),
+            (1, "docker run -d --name app --net=edge box sleep 1000; docker inspect -f '{{.NetworkSettings.Networks.edge.IPAddress}}' app >address; docker run -d --name proxy --net=edge --stop-signal KILL box sleep 1000"),
             (2, "docker run -d --name app --net=edge box sleep 1000"),
             (1, "docker rm -f app; docker exec -d proxy ping $(cat address)"),
         ],
@@ -218,7 +218,7 @@ const WITHOUT_KEYS: &[Case] = &[
         finding: "no-quorum",
         fault: &[(
             1,
-            "weave launch --no-restart --password one-long-password --ipalloc-init consensus=3; timeout 2 weave-ctl prime || true",
+            "weave launch --no-restart --name ::1 --nickname h1 --password one-long-password --ipalloc-init consensus=3; timeout 2 weave-ctl prime || true",
         )],
         host: 1,
         steps: &[Step {
@@ -232,7 +232,7 @@ const WITHOUT_KEYS: &[Case] = &[
         finding: "password-differs",
         fault: &[(
             2,
-            "weave launch --no-restart --nickname h1 --password another-password --ipalloc-init observer $H1",
+            "weave launch --no-restart --name ::2 --nickname h1 --password another-password --ipalloc-init observer $H1",
         )],
         host: 2,
         steps: &[Step {
@@ -257,7 +257,7 @@ const WITHOUT_KEYS: &[Case] = &[
         finding: "ring-conflict",
         fault: &[(
             3,
-            "weave launch --no-restart --password one-long-password; weave prime; weave connect $H1",
+            "weave launch --no-restart --name ::3 --nickname h3 --password one-long-password; weave prime; weave connect $H1",
         )],
         host: 3,
         steps: &[step(3, "weave-ctl doctor --fix")],
@@ -348,10 +348,18 @@ impl<'a> Cluster<'a> {
         self.run_all(case.afterwards)
     }
 
+    /// Goes on after a failure, so that one run shows all wrong advice.
     fn follow_all(&self, cases: &[Case]) -> Result<()> {
-        cases
-            .iter()
-            .try_for_each(|case| self.follow(case).context(case.finding))
+        let mut failures = Vec::new();
+
+        for case in cases {
+            if let Err(error) = self.follow(case) {
+                failures.push(format!("{}: {error:#}", case.finding));
+            }
+        }
+
+        ensure!(failures.is_empty(), "{}", failures.join("\n"));
+        Ok(())
     }
 }
 

@@ -61,6 +61,7 @@ mod neighbours;
 mod netkit;
 mod networks;
 mod on_demand;
+mod ordinary_hosts;
 mod overlay;
 mod ovs;
 mod password;

@@ -31,6 +31,8 @@ enum Action {
     Logs(ForwardedArgs),
     /// Restart services, on one host at a time
     Restart(ForwardedArgs),
+    /// Stop services on all hosts; 'up' starts them again
+    Stop(ForwardedArgs),
     /// Pull the images of services on their hosts
     Pull(ForwardedArgs),
     /// Run a command in a service's container, on its first host
@@ -182,6 +184,7 @@ pub(super) async fn compose(args: ComposeArgs, env: &Env) -> Outcome {
         Action::Ps(after) => after.forward("ps", args.project)?,
         Action::Logs(after) => after.forward("logs", args.project)?,
         Action::Restart(after) => after.forward("restart", args.project)?,
+        Action::Stop(after) => after.forward("stop", args.project)?,
         Action::Pull(after) => after.forward("pull", args.project)?,
         Action::Exec(after) => after.forward("exec", args.project)?,
         Action::Run(after) => after.forward("run", args.project)?,

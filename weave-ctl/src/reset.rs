@@ -9,7 +9,7 @@ use crate::{Env, Outcome};
 /// Leave the cluster and remove all weave state from this host
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Running containers are disconnected. Another peer takes over the addresses of this host. \
+    after_help = "Running containers lose their connections to other hosts. Another peer takes over the addresses of this host. \
     At a terminal, the command first lists what will be lost and asks for confirmation.\n\n\
     Examples:\n  weave reset\n  weave reset --force"
 )]

@@ -354,7 +354,7 @@ fn a_given_subnet_is_used_or_refused_with_the_reason() {
         ("other", "10.46.1.0/24", "WEAVE_CIDR"),
         ("other", "172.28.0.0/16", "outside 10.40.0.0/13"),
         ("other", "10.47.8.1/24", "host bits"),
-        ("other", "10.47.8.0/24", "does not respond"),
+        ("other", "10.47.8.0/24", "doesn't respond"),
     ] {
         cluster.create(2, name, Some(subnet));
         let refusal = cluster.refusals();
@@ -591,4 +591,26 @@ fn external_networks_never_mix_or_double_an_address_in_partitions_and_crashes() 
         let owned = (0..4).map(|node| cluster.0.ledger.addresses_owned_at(node).count());
         assert!(owned.sum::<usize>() > 10, "seed {seed}");
     }
+}
+
+#[test]
+fn a_member_has_subnets_for_a_month_without_the_admin_and_then_names_it() {
+    let mut cluster = Cluster::migrated(1, 3);
+    cluster.0.crash(0);
+    cluster.0.crash(2);
+    cluster.0.run(60);
+
+    for number in 0..24 {
+        cluster.create(1, &format!("n{number}"), None);
+        cluster.succeed();
+    }
+
+    for number in 24..70 {
+        cluster.create(1, &format!("n{number}"), None);
+        cluster.0.run(1);
+    }
+    assert!(cluster.refusals().contains("belong to the admin"));
+
+    cluster.create(1, "given", Some(EXTERNAL));
+    assert!(cluster.refusals().contains("needs the admin"));
 }

@@ -85,7 +85,7 @@ impl PackagedChaos {
                 let start = Instant::now();
                 self.inflict(fault, host)?;
                 clients.wait_answers()?;
-                // The names of a host that was stopped on purpose do not exist (docs/limits.md).
+                // The names of a host that was stopped on purpose do not exist (docs/reference/dns.md).
                 if fault == Fault::StopAndResume {
                     clients.excuse_names();
                 }

@@ -157,7 +157,7 @@ fn one_command_deploys_and_updates_a_project_on_all_its_hosts() {
         )?;
 
         // A changed file restarts only its service, wherever the connection is cut.
-        for requests in 1..=5 {
+        for requests in 1..=7 {
             let script =
                 format!("echo page{requests} >page; CUT={requests} weave-ctl compose up || echo cut");
             laptop.expect(&script, &[])?;
@@ -189,6 +189,16 @@ fn one_command_deploys_and_updates_a_project_on_all_its_hosts() {
 
         let rows = in_project(&engines[1], "shop", "cat data/rows")?;
         ensure!(rows.trim() == "host", "the database has {rows:?}");
+
+        // A service is stopped where it runs, whatever the file says by now.
+        let script = "git checkout compose.yaml; sed -i 's/h1: .migrate, web., h2: .db, wipe./h1: [db, migrate, web], h2: []/' compose.yaml
+            weave-ctl compose stop db";
+        laptop.expect(script, &["shop-db-1", "Stopped"])?;
+
+        // The user's override file replaces weave's, and a missing file with variables is named.
+        let script = "git checkout compose.yaml; echo 'services: {web: {env_file: web.env}}' >compose.override.yaml; touch web.env
+            ! weave-ctl compose up; git add web.env; weave-ctl compose up";
+        laptop.expect(script, &["h1: The host lacks web.env", "shop is up"])?;
 
         // A network gets other settings on all hosts at once.
         let script = "git checkout compose.yaml; echo 'networks: {default: {internal: true}}' >>compose.yaml

@@ -275,7 +275,7 @@ impl Placement {
         }
 
         bail!(
-            "Volumes don't follow their services: {}.\nTo move a service, stop it and copy its data first. Then, or if it needs \
+            "Volumes don't follow their services: {}.\nTo move a service, first stop it, as with 'weave compose stop', and copy its data. Then, or if it needs \
              none, repeat this command with:\n  --new-volumes {}\nA directory that a service only reads can be mounted with ':ro' instead.",
             problems.join(", and "),
             join(&(&arriving | &leaving), ",")

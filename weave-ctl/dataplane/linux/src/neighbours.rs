@@ -40,7 +40,7 @@ fn parse_silent(message: Message) -> Option<SilentNeighbour> {
     };
     if !matches!(
         entry.header.state,
-        NeighbourState::Failed | NeighbourState::Incomplete
+        NeighbourState::Failed | NeighbourState::Incomplete | NeighbourState::Probe
     ) {
         return None;
     }

@@ -6,7 +6,7 @@ use std::fs;
 
 /// What such a host lacks, and the remedy.
 pub const NO_BPF: &str = "this host is an unprivileged container, in which Linux allows no BPF. Named networks, Compose projects and \
-                          policies need a virtual machine, or a privileged container";
+                          policies need a virtual machine instead";
 /// Remedy for a missing `/dev/net/tun`.
 pub const ADD_TUN: &str = "give this container the device /dev/net/tun, and restart it. On a Proxmox host: pct set ID --dev0 /dev/net/tun";
 

@@ -62,6 +62,9 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
                      containers can use each other's addresses",
             ),
         ),
+        Some(_) if view.facts.is_unprivileged => {
+            found.push(Finding::note(Code::NoFastPath, weave_linux::unprivileged::NO_BPF))
+        }
         Some(fast) => found.push(
             Finding::warning(
                 Code::NoFastPath,

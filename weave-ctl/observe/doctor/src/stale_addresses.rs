@@ -7,7 +7,7 @@ use super::{Code, Finding, View, seconds};
 use crate::facts::FailedAttempt;
 
 /// Time after a name has moved in which any client may still use its old address, in seconds.
-const GRACE: i64 = 10;
+const GRACE: i64 = 5;
 /// Maximum number of findings. A scanner tries every address.
 const MAX_FINDINGS: usize = 10;
 

@@ -22,7 +22,7 @@ pub(super) fn check(view: &View<'_>) -> Vec<Finding> {
 }
 
 fn failing_service(service: &ServiceStatus) -> impl Iterator<Item = Finding> {
-    let port = &service.listen;
+    let port = service.listen.trim_start_matches("*:");
 
     service.problems().map(move |problem| {
         Finding::problem(Code::ServiceFailing, problem)

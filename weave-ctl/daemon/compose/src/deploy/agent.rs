@@ -17,13 +17,13 @@ use weave_client::output::note;
 
 use super::forward;
 use super::protocol::{
-    Departure, Deployment, HostPlan, RESPONSE_PREFIX, Relations, Request, Response, ServiceChange,
-    StartedService, Upload, VERSION,
+    Departure, Deployment, HostPlan, RESPONSE_PREFIX, Relations, Request, Response, ServiceChange, Upload,
+    VERSION,
 };
 use super::services::{self, Goal, LocalService};
 use super::sync::{self, FileChanges, Manifest};
 use crate::program::{ALL_PROFILES, Compose};
-use crate::project::{Project, join, quoted};
+use crate::project::{Project, Services, join, quoted};
 use crate::saved::{self, SavedProject};
 use crate::setup::Inspection;
 use crate::{Env, Failure, Outcome, Selection, SetupRequest, cannot_change, checksum, engine, setup};
@@ -106,6 +106,7 @@ pub async fn serve(project: &str, env: &Env) -> Outcome {
         env,
         lock: None,
         checked: None,
+        fresh: Services::new(),
     };
 
     let (sender, mut lines) = mpsc::channel(1);
@@ -148,13 +149,16 @@ async fn next_request(lines: &mut mpsc::Receiver<String>) -> Result<Option<Strin
 /// If the project was never deployed or set up on this host, or Compose is missing.
 pub async fn run_compose(project: &str, arguments: &[String]) -> Outcome {
     let state = DeployedState::read(project)?;
+    let verb = arguments.first().map_or("", String::as_str);
+
     let Some(saved) = SavedProject::read(project)? else {
+        if forward::ends_containers(verb) {
+            return Ok(());
+        }
         bail!("The project {project} is not on this host yet. Run 'weave compose up'.");
     };
 
-    let changes_containers = arguments
-        .first()
-        .is_some_and(|verb| verb == "down" || verb == "restart");
+    let changes_containers = forward::ends_containers(verb) || verb == "restart";
     let _lock = if changes_containers {
         Some(lock(project).await?)
     } else {
@@ -169,7 +173,7 @@ pub async fn run_compose(project: &str, arguments: &[String]) -> Outcome {
         };
         words = Compose::find(&selection).await?.words(&[]);
     }
-    if arguments.first().is_some_and(|verb| verb == "down") {
+    if forward::ends_containers(verb) {
         words.extend(ALL_PROFILES.map(str::to_owned));
     }
     words.extend_from_slice(arguments);
@@ -181,7 +185,7 @@ pub async fn run_compose(project: &str, arguments: &[String]) -> Outcome {
         .current_dir(directory)
         .env("PWD", directory);
 
-    let error = if arguments.first().is_some_and(|verb| verb == "logs") {
+    let error = if verb == "logs" {
         match run_until_input_ends(command) {
             Ok(status) => return forward::exit_with(status.code()),
             Err(error) => error,
@@ -234,6 +238,8 @@ struct Agent<'a> {
     env: &'a Env,
     lock: Option<File>,
     checked: Option<CheckedDeployment>,
+    /// Services that this deployment has given new containers.
+    fresh: Services,
 }
 
 /// Deployment that has passed its check.
@@ -260,8 +266,13 @@ impl Agent<'_> {
                 Ok(json!(checked.inspection.remove_old_networks(self.env).await?))
             }
             (Ok(Request::Install), Some(checked)) => Ok(json!(self.install(checked).await?)),
-            (Ok(Request::Start { service, probation }), Some(checked)) => {
-                Ok(json!(self.start(checked, &service, probation).await?))
+            (Ok(Request::Start { service }), Some(checked)) => {
+                let is_fresh = self.start(checked, &service).await?;
+                self.fresh.extend(is_fresh.then_some(service));
+                Ok(json!(is_fresh))
+            }
+            (Ok(Request::Await { service, probation }), Some(checked)) => {
+                Ok(json!(self.await_service(checked, &service, probation).await?))
             }
             (Ok(Request::Remove { service }), Some(_)) => Ok(json!(self.service(&service).remove().await?)),
             _ => bail!("weave has another version there than here. Install the same on both."),
@@ -324,12 +335,8 @@ impl Agent<'_> {
         state.write(self.project)
     }
 
-    async fn start(
-        &self,
-        checked: &CheckedDeployment,
-        name: &str,
-        probation: Duration,
-    ) -> Result<StartedService, Failure> {
+    /// Returns whether any container is new, or was not running.
+    async fn start(&self, checked: &CheckedDeployment, name: &str) -> Result<bool, Failure> {
         let mut state = DeployedState::read(self.project)?;
         let (Some(service), Some(inputs)) = (
             checked.inspection.project.services.get(name),
@@ -352,17 +359,32 @@ impl Agent<'_> {
         }
         command.push(name.to_owned());
 
+        let is_fresh = self.service(name).start(&command).await?;
+
+        state.services.insert(name.to_owned(), inputs.clone());
+        state.write(self.project)?;
+
+        Ok(is_fresh)
+    }
+
+    async fn await_service(
+        &self,
+        checked: &CheckedDeployment,
+        name: &str,
+        probation: Duration,
+    ) -> Result<BTreeSet<String>, Failure> {
         let goal = if checked.inspection.project.awaits_completion_of(name) {
             Goal::Completed
         } else {
             Goal::Ready
         };
-        let started = self.service(name).start(&command, goal, probation).await?;
+        let probation = if self.fresh.contains(name) {
+            probation
+        } else {
+            Duration::ZERO
+        };
 
-        state.services.insert(name.to_owned(), inputs.clone());
-        state.write(self.project)?;
-
-        Ok(started)
+        self.service(name).await_goal(goal, probation).await
     }
 }
 
@@ -413,7 +435,21 @@ impl Preview<'_> {
             );
         }
 
-        let placed = inspection.read_placed().await?;
+        let placed = match inspection.read_placed().await {
+            Ok(placed) => placed,
+            Err(failure) => {
+                // Compose names an `env_file` only when it misses one.
+                let mut missed = upload.untracked.clone().unwrap_or_default();
+                missed.retain(|path| {
+                    failure
+                        .text
+                        .contains(&format!("{} not found", self.stage.join(path).display()))
+                });
+
+                return self.check_present(missed, &deployment).and(Err(failure));
+            }
+        };
+
         if upload.untracked.is_none() {
             self.leave_out_data(&inspection, &mut files, &state.manifest);
         }
@@ -581,6 +617,12 @@ impl Preview<'_> {
                     Departure::First
                 };
                 plan.leaving.insert(name.clone(), departure);
+
+                if container.state.is_running() && placement.stateful.contains(name) {
+                    plan.warnings.push(format!(
+                        "{name} still runs here, so a copy of its data would be out of date."
+                    ));
+                }
             }
         }
 

@@ -42,7 +42,7 @@ impl Checkout {
 
         let Some(hosts) = HostMap::find(&sources)? else {
             bail!(
-                "The project doesn't say where its services run. Add this to its Compose file, or save it as {}:\n  \
+                "The project doesn't say where its services run. Add this to its Compose file, or save all of it as {} beside that:\n  \
                  x-weave:\n    hosts:\n      host1: [web]\n      host2: [db]",
                 host_map::FILE_NAME
             );
@@ -116,6 +116,7 @@ impl Checkout {
             list_files(&self.root, Path::new(""), &mut paths);
         } else {
             upload.untracked = Some(self.git_files(&["--others", "--directory"]));
+            self.warn_of_new_files(&upload.definitions);
         }
         paths.extend(upload.definitions.iter().cloned());
 
@@ -143,6 +144,32 @@ impl Checkout {
         }
 
         Ok(upload)
+    }
+
+    /// Names the files that Git neither tracks nor ignores, as the user has probably forgotten to add them.
+    fn warn_of_new_files(&self, definitions: &BTreeSet<PathBuf>) {
+        const MAX_SHOWN: usize = 5;
+
+        let mut new = self.git_files(&[
+            "--others",
+            "--directory",
+            "--no-empty-directory",
+            "--exclude-standard",
+        ]);
+        new.retain(|path| !definitions.contains(path) && !files::is_generated(&self.root.join(path)));
+
+        let shown: Vec<String> = new
+            .iter()
+            .take(MAX_SHOWN)
+            .map(|path| quoted(&path.to_string_lossy()))
+            .collect();
+        if !shown.is_empty() {
+            let more = if new.len() > MAX_SHOWN { " and more" } else { "" };
+            note(&format!(
+                "NOTE: not copied without 'git add': {}{more}",
+                shown.join(", ")
+            ));
+        }
     }
 
     /// Returns `None` for what is not copied. A link counts as the file that it leads to, unless that is outside the project.

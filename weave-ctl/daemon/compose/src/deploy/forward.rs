@@ -71,10 +71,15 @@ struct Call {
     words: Vec<String>,
 }
 
+/// Returns whether a command goes to all hosts. After an edit of `x-weave.hosts`, a service still runs where it was.
+pub(super) fn ends_containers(command: &str) -> bool {
+    matches!(command, "down" | "stop")
+}
+
 fn takes_value(command: &str, option: &str) -> bool {
     match (command, option) {
         ("down", "-v") => false,
-        ("down" | "restart", "-t") => true,
+        ("down" | "restart" | "stop", "-t") => true,
         _ => OPTIONS_WITH_VALUE.contains(&option),
     }
 }
@@ -110,7 +115,7 @@ fn route(hosts: &HostMap, command: &str, arguments: &[String]) -> Result<Vec<Cal
         .find(|name| !placed.contains(*name))
     {
         bail!(
-            "x-weave.hosts has no service {}. It has: {}",
+            "No line of x-weave.hosts has {}, as a service with a profile needs too. They have: {}",
             quoted(unknown),
             join(&placed, " ")
         );
@@ -124,7 +129,7 @@ fn route(hosts: &HostMap, command: &str, arguments: &[String]) -> Result<Vec<Cal
         for (position, argument) in arguments.iter().enumerate() {
             if !positions.contains(&position) {
                 words.push(argument.clone());
-            } else if services.contains(argument) {
+            } else if services.contains(argument) || ends_containers(command) {
                 words.push(argument.clone());
                 is_concerned = true;
             }
@@ -270,6 +275,7 @@ mod tests {
     fn each_host_gets_its_own_services() {
         for (line, expected) in [
             ("down -v", "a: down -v; b: down -v"),
+            ("stop db", "a: stop db; b: stop db"),
             ("logs -t db", "b: logs -t db"),
             (
                 "restart -t 5 db web",

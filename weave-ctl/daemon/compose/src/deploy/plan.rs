@@ -18,26 +18,43 @@ pub(super) struct Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     Start,
+    Await,
     Remove,
 }
 
-/// Returns all steps. A service starts after those that it depends on, and on one host at a time.
+/// Returns all steps. A service starts after those that it depends on are ready, and on one host at a time. Independent services
+/// start together, as each may need half a minute to pass its first health check.
 pub(super) fn steps(plans: &[HostPlan]) -> Vec<Step> {
     let mut steps = removals(plans, Departure::First);
 
-    for service in start_order(&relations(plans)) {
-        for (host, plan) in plans.iter().enumerate() {
-            if plan.services.contains_key(&service) {
-                steps.push(Step {
-                    action: Action::Start,
-                    service: service.clone(),
-                    host,
-                });
-            }
+    for wave in waves(&relations(plans)) {
+        for replica in 0..plans.len() {
+            steps.extend(steps_of_replica(plans, &wave, replica, Action::Start));
+            steps.extend(steps_of_replica(plans, &wave, replica, Action::Await));
         }
     }
 
     steps.extend(removals(plans, Departure::Last));
+    steps
+}
+
+/// Returns a step for each service, on its host with this number. Hosts count from 0.
+fn steps_of_replica(plans: &[HostPlan], services: &Services, replica: usize, action: Action) -> Vec<Step> {
+    let mut steps = Vec::new();
+
+    for service in services {
+        let mut hosts = (0..plans.len()).filter(|host| plans[*host].services.contains_key(service));
+
+        if let Some(host) = hosts.nth(replica) {
+            let service = service.clone();
+            steps.push(Step {
+                action,
+                service,
+                host,
+            });
+        }
+    }
+
     steps
 }
 
@@ -61,27 +78,24 @@ fn relations(plans: &[HostPlan]) -> BTreeMap<String, Relations> {
     plans.iter().flat_map(|plan| plan.relations.clone()).collect()
 }
 
-/// Sorts services so that each follows its dependencies. Compose has refused any cycle.
-fn start_order(relations: &BTreeMap<String, Relations>) -> Vec<String> {
-    let mut waiting = relations.clone();
-    let mut order = Vec::new();
+/// Groups services so that each depends only on those of earlier groups. Compose has refused any cycle.
+fn waves(relations: &BTreeMap<String, Relations>) -> Vec<Services> {
+    let mut waiting: Services = relations.keys().cloned().collect();
+    let mut waves = Vec::new();
 
     while !waiting.is_empty() {
-        let ready = waiting.iter().find(|(_, service)| {
-            service
-                .depends_on
-                .iter()
-                .all(|other| !waiting.contains_key(other))
-        });
-        let next = ready.or(waiting.first_key_value()).map(|(name, _)| name.clone());
+        let mut wave = waiting.clone();
+        wave.retain(|name| relations[name].depends_on.is_disjoint(&waiting));
 
-        if let Some(name) = next {
-            waiting.remove(&name);
-            order.push(name);
+        if wave.is_empty() {
+            wave.clone_from(&waiting);
         }
+
+        waiting = &waiting - &wave;
+        waves.push(wave);
     }
 
-    order
+    waves
 }
 
 /// Returns the line that tells the user what will change on a host.
@@ -232,7 +246,23 @@ mod tests {
 
         assert_eq!(
             texts.collect::<Vec<_>>().join(", "),
-            "Remove db@2, Start db@1, Start app@0, Start app@1, Start edge@0, Remove app@2"
+            "Remove db@2, Start db@1, Await db@1, Start app@0, Await app@0, Start app@1, Await app@1, Start edge@0, Await edge@0, \
+             Remove app@2"
+        );
+    }
+
+    #[test]
+    fn independent_services_start_together() {
+        let mut plans = [host("app db")];
+        plans[0]
+            .relations
+            .values_mut()
+            .for_each(|service| service.depends_on.clear());
+
+        let actions: Vec<Action> = steps(&plans).iter().map(|step| step.action).collect();
+        assert_eq!(
+            actions,
+            [Action::Start, Action::Start, Action::Await, Action::Await]
         );
     }
 

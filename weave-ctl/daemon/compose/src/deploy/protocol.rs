@@ -27,9 +27,11 @@ pub(super) enum Request {
     RemoveNetworks,
     /// Copies the files, and does what `weave compose setup` does. The response is `()`.
     Install,
-    /// Brings a service up to date, and waits until it is ready. A new container must then last for `probation`. The response is
-    /// a [`StartedService`].
-    Start { service: String, probation: Duration },
+    /// Brings a service's containers up to date. The response says whether any is new, or was not running.
+    Start { service: String },
+    /// Waits until a started service is ready. A new container must then last for `probation`. The response is the set of
+    /// its addresses.
+    Await { service: String, probation: Duration },
     /// Removes the containers of a service. The response is `()`.
     Remove { service: String },
 }
@@ -107,11 +109,4 @@ pub(super) struct Relations {
     pub depends_on: Services,
     /// Services that may connect to this one.
     pub clients: Services,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct StartedService {
-    /// Whether any of its containers is new, or was not running.
-    pub is_fresh: bool,
-    pub addresses: BTreeSet<String>,
 }

@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::process::Command;
+use weave_client::output::note;
 
-use super::protocol::StartedService;
 use crate::engine::{self, ContainerState, ServiceContainer};
 use crate::{Failure, Outcome};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time after which the user is told what a deployment waits for.
+const NOTICE_AFTER: Duration = Duration::from_secs(2);
 /// Time for which a container without a health check must have run, in seconds. Most wrong settings end it sooner.
 const MIN_UPTIME: f64 = 1.0;
 
@@ -31,36 +33,37 @@ pub(super) enum Goal {
 }
 
 impl LocalService<'_> {
-    /// Runs a command of Compose that starts the service, and waits for the goal. New containers are then watched for `probation`.
-    pub async fn start(
-        &self,
-        command: &[String],
-        goal: Goal,
-        probation: Duration,
-    ) -> Result<StartedService, Failure> {
+    /// Runs a command of Compose that starts the service. Returns whether any container is new, or was not running.
+    pub async fn start(&self, command: &[String]) -> Result<bool, Failure> {
         let mut before = self.containers().await?;
         before.retain(|container| container.state.is_running());
 
-        run(command).await?;
+        run(command, io::stderr().into()).await?;
 
+        let after = self.containers().await?;
+        Ok(after.iter().any(|new| before.iter().all(|old| old.id != new.id)))
+    }
+
+    /// Waits for the goal, and then watches the containers for `probation`. Returns their addresses.
+    pub async fn await_goal(&self, goal: Goal, probation: Duration) -> Result<BTreeSet<String>, Failure> {
         let containers = self.wait_for(goal).await?;
-        let is_fresh = containers
-            .iter()
-            .any(|new| before.iter().all(|old| old.id != new.id));
 
-        if is_fresh && goal == Goal::Ready {
+        if goal == Goal::Ready {
             tokio::time::sleep(probation).await;
             self.check_no_restart(&containers, &self.wait_for(goal).await?)?;
         }
 
-        Ok(StartedService {
-            is_fresh,
-            addresses: addresses(&containers),
-        })
+        Ok(addresses(&containers))
     }
 
     async fn wait_for(&self, goal: Goal) -> Result<Vec<ServiceContainer>, Failure> {
+        let mut notice_at = Some(Instant::now() + NOTICE_AFTER);
+
         loop {
+            if notice_at.take_if(|at| *at <= Instant::now()).is_some() {
+                note(&format!("Waiting for {}", self.name));
+            }
+
             let containers = self.containers().await?;
 
             let mut is_done = true;
@@ -116,7 +119,11 @@ impl LocalService<'_> {
     pub async fn remove(&self) -> Outcome {
         for container in self.containers().await? {
             for verb in ["stop", "rm"] {
-                run(&["docker", verb, &container.name].map(str::to_owned)).await?;
+                run(
+                    &["docker", verb, &container.name].map(str::to_owned),
+                    Stdio::null(),
+                )
+                .await?;
             }
         }
 
@@ -138,8 +145,8 @@ pub(super) fn addresses(containers: &[ServiceContainer]) -> BTreeSet<String> {
         .collect()
 }
 
-/// Runs a program with all its output on standard error, because standard output carries the responses.
-async fn run(words: &[String]) -> Outcome {
+/// Runs a program with another standard output than this process's, which carries the responses.
+async fn run(words: &[String], output: Stdio) -> Outcome {
     let Some((program, arguments)) = words.split_first() else {
         return Ok(());
     };
@@ -147,7 +154,7 @@ async fn run(words: &[String]) -> Outcome {
     let status = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
-        .stdout(io::stderr())
+        .stdout(output)
         .status()
         .await
         .map_err(|error| failure!("Cannot run {program}: {error}"))?;

@@ -16,7 +16,7 @@ use weave_types::file::replace_durably;
 
 use super::protocol::Upload;
 use crate::project::quoted;
-use crate::{Failure, Outcome, cannot_change, dotenv};
+use crate::{Failure, Outcome, cannot_change, dotenv, files};
 
 /// Files that deployments manage, by their paths from the project's directory.
 pub(super) type Manifest = BTreeMap<PathBuf, ManagedFile>;
@@ -73,6 +73,8 @@ fn present(directory: &Path, path: &Path) -> Present {
     let file = directory.join(path);
     match file.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Present::Nothing,
+        // The user's own override file takes the place of weave's.
+        Ok(_) if files::is_generated(&file) => Present::Nothing,
         Ok(metadata) if metadata.is_file() => match fs::read(&file) {
             Ok(content) => Present::File(hash(&dotenv::users_part(content))),
             Err(_) => Present::Other,

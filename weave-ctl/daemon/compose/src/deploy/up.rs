@@ -8,7 +8,7 @@ use weave_client::output::{note, out};
 use super::checkout::Checkout;
 use super::connection::Connection;
 use super::plan::{self, Action, Progress, Step};
-use super::protocol::{Deployment, HostPlan, Request, StartedService, VERSION};
+use super::protocol::{Deployment, HostPlan, Request, VERSION};
 use crate::project::join;
 use crate::{Failure, Outcome, Selection, Services};
 
@@ -42,7 +42,7 @@ pub fn up(selection: &Selection, new_volumes: &Services, is_dry_run: bool) -> Ou
     };
     if let Err(failure) = rollout.run(&plans) {
         bail!(
-            "{}\nDone so far: {}.\nRepeat this command to finish the deployment.",
+            "{}\nDone so far: {}.\nOnce that is fixed, repeat this command to finish the deployment.",
             failure.text,
             rollout.summary()
         );
@@ -172,23 +172,30 @@ impl Rollout {
         let service = step.service.clone();
         let place = format!("{service} on {}", connection.host);
 
-        if step.action == Action::Remove {
-            note(&format!("Removing {place}"));
-            connection.call::<()>(&Request::Remove { service })?;
+        match step.action {
+            Action::Remove => {
+                note(&format!("Removing {place}"));
+                connection.call::<()>(&Request::Remove { service })?;
 
-            self.changes.push(format!("removed {place}"));
-            return Ok(());
-        }
+                self.changes.push(format!("removed {place}"));
+            }
+            Action::Start => {
+                note(&format!("Starting {place}"));
 
-        note(&format!("Starting {place}"));
-        let started: StartedService = connection.call(&Request::Start { service, probation })?;
+                if connection.call(&Request::Start { service })? {
+                    self.progress.started.push(step.service.clone());
+                    self.changes.push(format!("started {place}"));
+                }
+            }
+            Action::Await => {
+                let addresses: BTreeSet<String> = connection.call(&Request::Await { service, probation })?;
 
-        let addresses = self.progress.addresses.entry(step.service.clone()).or_default();
-        addresses.extend(started.addresses);
-
-        if started.is_fresh {
-            self.progress.started.push(step.service.clone());
-            self.changes.push(format!("started {place}"));
+                self.progress
+                    .addresses
+                    .entry(step.service.clone())
+                    .or_default()
+                    .extend(addresses);
+            }
         }
 
         Ok(())
