@@ -4,7 +4,7 @@
 //! supervisor, which kill the daemon after [`TIMEOUT`] without a heartbeat.
 //!
 //! On an overloaded host a single step can take longer than that, and a new daemon would only have to repeat it. So a thread that
-//! computes, or waits for a processor or a disk, counts as progress too, for up to [`BUSY_TIMEOUT`].
+//! computes, or waits for a processor or a disk, counts as progress too, for up to five minutes.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
